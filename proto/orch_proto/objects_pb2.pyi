@@ -3236,7 +3236,9 @@ class VolumeCopy(_message.Message):
 
     @_builtins.property
     def left_by(self) -> Global___VolumeDeclaration:
-        """How removed stacks had declared the volume. Set when a stack that mounts it is removed."""
+        """How removed stacks had declared the volume. Set when a stack that mounts it is removed. An anonymous
+        volume names its stack here once it is given up, or its service is removed.
+        """
 
     @_builtins.property
     def standby(self) -> Global___VolumeStandby:
@@ -3250,8 +3252,9 @@ class VolumeCopy(_message.Message):
 
     @_builtins.property
     def kept_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For an anonymous volume that its replica no longer mounts, and keeps only for a rollback: what declares the volume
-        in the earlier specs. Each entry is a pinned image, or the `anonymous_path` for a mount in the spec itself.
+        """For an anonymous volume that is kept only for a rollback, because an update has dropped it or its service was
+        removed: what declares the volume in the earlier specs. Each entry is a pinned image, or the `anonymous_path` for
+        a mount in the spec itself.
         """
 
     def __init__(

@@ -454,10 +454,12 @@ def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> Clu
     `stack` is the stack of a service that mounts the volume, or None if no service mounts it.
     """
     effect = "It stays listed" if stack is None else "The tasks that mount it wait"
+    if copy.kept_for:
+        effect = "No task needs it now, but a rollback that mounts it would wait"
     has_standby = stranded_standby(snapshot, copy.volume) is not None
     return ClusterProblem(
         f"volume/{copy.id}",
-        _WARNING if stack is None else Severity.CRITICAL,
+        _WARNING if stack is None or copy.kept_for else Severity.CRITICAL,
         "volume",
         copy.volume,
         "is lost",

@@ -5,15 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_manager.stacks.update_defaults import ImageVolumes
-from orch_manager.state.volumes.anonymous import is_meant_for, keeps_anonymous_volumes, service_copies, start_keeping
-from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name
+from orch_manager.state.volumes.anonymous import (
+    as_reclaimed,
+    is_meant_for,
+    keeps_anonymous_volumes,
+    removed_service_copies,
+    service_copies,
+    start_keeping,
+)
+from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, node_name
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import DIRECTORY_LABEL
 from orch_model.services.update_defaults import as_written
 from orch_model.volumes.anonymous import covered_paths, mount_path
 from orch_model.volumes.drivers import stores_data_on_node
-from orch_proto.objects_pb2 import Service
+from orch_proto.control_pb2 import ApplyStackRequest
+from orch_proto.objects_pb2 import Service, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST
 
@@ -26,14 +34,38 @@ def keep_from_now_on(transaction: Transaction, stack: StackSpec) -> None:
                 start_keeping(transaction, service)
 
 
-def anonymous_paths(reader: StoreReader, spec: ServiceSpec, images: ImageVolumes) -> list[str]:
+def reclaimed_copies(reader: StoreReader, request: ApplyStackRequest, spec: ServiceSpec) -> list[VolumeCopy]:
+    """Returns the updated records of the anonymous volumes that a rollback hands back to a service that was removed.
+
+    Any other deploy starts such a service with empty volumes, as Compose does.
+    """
+    if not request.HasField("rollback"):
+        return []
+    return [as_reclaimed(copy) for copy in removed_service_copies(reader, request.spec.name, spec.annotations.name)]
+
+
+def renewed_copies(reader: StoreReader, spec: ServiceSpec) -> list[VolumeCopy]:
+    """Returns the volumes that ``--renew-anon-volumes`` gives up: all but those that only a rollback would mount."""
+    copies = service_copies(reader, spec.annotations.name)
+    return [copy for copy in copies if not copy.kept_for or is_meant_for(copy, spec.task.container)]
+
+
+def _all_copies(reader: StoreReader, request: ApplyStackRequest, spec: ServiceSpec) -> list[VolumeCopy]:
+    """Returns the anonymous volumes of a service, including those that its stack has kept since it was removed."""
+    name = spec.annotations.name
+    return [*service_copies(reader, name), *removed_service_copies(reader, request.spec.name, name)]
+
+
+def anonymous_paths(
+    reader: StoreReader, request: ApplyStackRequest, spec: ServiceSpec, images: ImageVolumes
+) -> list[str]:
     """Returns the paths at which a service will keep anonymous volumes, as far as they are known before it runs."""
     if not keeps_anonymous_volumes(spec):
         return []
     container = spec.task.container
     declared = images.get(container.image_digest)
     if declared is None:
-        copies = service_copies(reader, spec.annotations.name)
+        copies = _all_copies(reader, request, spec)
         declared = [copy.anonymous_path for copy in copies if is_meant_for(copy, container)]
     paths = {*declared, *images.get(container.image, ()), *(mount.target for mount in container.mounts)}
     return sorted(set(map(mount_path, paths)) - covered_paths(container))
@@ -52,7 +84,9 @@ def compose_difference(spec: ServiceSpec, paths: list[str]) -> str:
     )
 
 
-def anonymous_volume_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:
+def anonymous_volume_warnings(
+    reader: StoreReader, request: ApplyStackRequest, spec: ServiceSpec, paths: list[str]
+) -> Iterator[str]:
     """Yields warnings if a service cannot have the update order that it asks for, or leaves data behind."""
     name = spec.annotations.name
     written = as_written(spec)
@@ -62,20 +96,34 @@ def anonymous_volume_warnings(reader: StoreReader, spec: ServiceSpec, paths: lis
             f"{', '.join(paths)}: for start-first, mount a tmpfs there"
         )
     yield from _left_data_warnings(reader, spec, paths)
-    yield from _kept_data_warnings(reader, spec, paths)
+    yield from _kept_data_warnings(reader, request, spec, paths)
 
 
-def _kept_data_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:
-    """Yields a warning for each of the paths at which a service has kept an anonymous volume for a rollback."""
+def _kept_data_warnings(
+    reader: StoreReader, request: ApplyStackRequest, spec: ServiceSpec, paths: list[str]
+) -> Iterator[str]:
+    """Yields a warning for each of the paths at which a service has only a volume that is kept for a rollback."""
     name = spec.annotations.name
-    kept = {copy.anonymous_path: copy for copy in service_copies(reader, name) if copy.kept_for}
-    for path in sorted(kept.keys() & paths):
+    copies = _all_copies(reader, request, spec)
+    kept = {copy.anonymous_path: copy for copy in copies if copy.kept_for}
+    mounted = {copy.anonymous_path for copy in copies if not copy.kept_for}
+    is_rollback = request.HasField("rollback")
+    for path in sorted((kept.keys() & paths) - mounted):
         old = kept[path]
-        data = f"the data that it had in {path} in an earlier release, which is on {node_name(reader, old.node_id)}"
-        if is_meant_for(old, spec.task.container):
-            yield f"service {name} gets back {data}, unless you deploy with --renew-anon-volumes"
+        node = node_name(reader, old.node_id)
+        data = f"the data that it had in {path} in an earlier release"
+        may_reuse = is_rollback or not (old.left_by.stack or request.renew_anonymous_volumes)
+        is_reused = may_reuse and is_meant_for(old, spec.task.container)
+        if old.state == LOST:
+            if is_reused:
+                advice = f"to start without it: orch volume rm {old.volume}"
+                yield f"service {name} waits for {data}, which was lost with {node}; {advice}"
+        elif is_reused:
+            unless = "" if is_rollback else ", unless you deploy with --renew-anon-volumes"
+            yield f"service {name} gets back {data}, which is on {node}{unless}"
         else:
-            yield f"service {name} starts without {data}; to save it: orch volume export {old.volume} data.tar"
+            advice = f"to save it: orch volume export {old.volume} data.tar"
+            yield f"service {name} starts without {data}, which is on {node}; {advice}"
 
 
 def _left_data_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:

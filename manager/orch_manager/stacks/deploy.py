@@ -31,6 +31,8 @@ from orch_manager.stacks.anonymous_volumes import (
     anonymous_paths,
     anonymous_volume_warnings,
     compose_difference,
+    reclaimed_copies,
+    renewed_copies,
 )
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.dry_run import service_context
@@ -50,7 +52,7 @@ from orch_manager.stacks.volume_warnings import refuse_two_writers
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
-from orch_manager.state.volumes.anonymous import as_given_up, keeps_anonymous_volumes, service_copies
+from orch_manager.state.volumes.anonymous import as_given_up, keeps_anonymous_volumes
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services import effects
@@ -190,6 +192,7 @@ class DeploymentPlanner:
                 self._restore_as_completed(member.spec, member.current)
             else:
                 self._service(member.spec, member.current)
+            self._result.updates += reclaimed_copies(self._reader, self._request, member.spec)
             self._describe_anonymous_volumes(member.spec)
             name = member.spec.annotations.name
             if name in self._replaced and name in stop_first_reasons:
@@ -206,10 +209,10 @@ class DeploymentPlanner:
         self._same_spec_updates += [service for service in self._informed if service.id not in written]
 
     def _describe_anonymous_volumes(self, spec: ServiceSpec) -> None:
-        paths = anonymous_paths(self._reader, spec, self._image_volumes)
+        paths = anonymous_paths(self._reader, self._request, spec, self._image_volumes)
         if paths:
             self._result.changes[-1].compose_differences.append(compose_difference(spec, paths))
-        self._result.warnings += anonymous_volume_warnings(self._reader, spec, paths)
+        self._result.warnings += anonymous_volume_warnings(self._reader, self._request, spec, paths)
 
     def _wait_for_migrations(self) -> None:
         """Makes the written services wait for the migrations that are still running, and says so in the plan."""
@@ -346,7 +349,7 @@ class DeploymentPlanner:
         # task needs a restart.
         repeats_one_shot = self._is_restored_work(spec, current) and not is_job(current) and not self._is_retry
         renews = self._request.renew_anonymous_volumes and not self._is_retry
-        renewed = service_copies(self._reader, name_of(current)) if renews else []
+        renewed = renewed_copies(self._reader, spec) if renews else []
         self._result.updates += [as_given_up(self._reader, copy) for copy in renewed]
         if repeats_one_shot or renewed or restarts_with(spec.depends_on, self._replaced):
             spec.task.force_update += 1

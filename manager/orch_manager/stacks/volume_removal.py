@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from orch_manager.state.owners import owner_by_name, stack_label
 from orch_manager.state.queries import name_of
-from orch_manager.state.volumes.anonymous import as_given_up
+from orch_manager.state.volumes.anonymous import stack_name_of
 from orch_manager.state.volumes.copies import LOST, copies_of, node_name
 from orch_manager.state.volumes.stacks import declarations
 from orch_manager.store.tables import StoreReader
@@ -86,7 +86,7 @@ class _Rules:
         """Returns the names of the stacks that a volume belongs or belonged to, according to the store."""
         stacks = {stack_label(record.spec) for record in self._reader.find(Volume, name=volume)}
         for copy in copies_of(self._reader, volume):
-            stacks.add(as_given_up(self._reader, copy).left_by.stack if copy.anonymous_path else copy.left_by.stack)
+            stacks.add(stack_name_of(self._reader, copy))
         return stacks - {""}
 
     def _is_external(self, volume: str) -> bool:

@@ -64,9 +64,10 @@ def owner_by_name(reader: StoreReader, kind: Kind, name: str) -> str:
 
 
 def _anonymous_volume_owner(reader: StoreReader, name: str) -> str:
-    """Returns the owner of the service that keeps an anonymous volume, or else of the stack that has given it up."""
+    """Returns the owner of the service that keeps an anonymous volume, or else of the stack that has left it behind."""
     copies = reader.find(VolumeCopy, volume=name)
-    keepers = (entry.service_name for copy in copies if copy.anonymous_path for entry in copy.replicas)
+    owned = (copy for copy in copies if copy.anonymous_path and not copy.left_by.stack)
+    keepers = (entry.service_name for copy in owned for entry in copy.replicas)
     if service := next(keepers, ""):
         return owner_by_name(reader, Service, service)
     stack = next((copy.left_by.stack for copy in copies if copy.left_by.stack), "")

@@ -149,14 +149,24 @@ def leave_anonymous_volumes(transaction: Transaction, volumes: Sequence[str], so
 
 def is_bound_to_node(reader: StoreReader, volume: str, node_id: str) -> bool:
     """Returns whether only global services use a copy. Each of their nodes has its own."""
+    if _is_kept_for_global_service(reader, volume, node_id):
+        return True
     tasks = dependents(reader, [volume], node_id)
     return bool(tasks) and not any(task.slot for task in tasks)
+
+
+def _is_kept_for_global_service(reader: StoreReader, volume: str, node_id: str) -> bool:
+    """Returns whether a copy is an anonymous volume that the rollback of a global service would mount on its node."""
+    copy = copy_on(reader, volume, node_id) or VolumeCopy()
+    return bool(copy.kept_for) and any(0 in entry.slots for entry in copy.replicas)
 
 
 def movable_volumes(reader: StoreReader, node_id: str) -> list[str]:
     """Returns the volumes that a drain takes off a node. Those of global services and containers stay with them."""
 
     def stays(name: str) -> bool:
+        if _is_kept_for_global_service(reader, name, node_id):
+            return True
         tasks = dependents(reader, [name], node_id)
         return bool(tasks) and all(is_standalone(task) or not task.slot for task in tasks)
 

@@ -14,9 +14,11 @@ import pytest
 import orch
 from orch_manager.authorization.scope import TeamScope
 from orch_manager.objects.checks import has_same_settings
+from orch_manager.stacks.volume_removal import stack_volumes
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import LOST, UNUSED
 from orch_manager.store.schema import copy_of
+from orch_manager.volumes.mounts import is_bound_to_node, movable_volumes
 from orch_manager.volumes.operations.planning import check_access
 from orch_model.labels import DIRECTORY_LABEL, NAMESPACE_LABEL
 from orch_model.services.modes import slot_of
@@ -24,7 +26,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, NodeDescription, Task, VolumeCopy
 from orch_proto.specs_pb2 import StackSpec
-from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_SERVICE
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from support.simulation.backup_harness import willing_nodes
@@ -365,6 +367,232 @@ def test_a_deploy_warns_if_a_new_image_starts_without_the_volume_that_is_kept_fo
         assert owned(cluster) == set(mounted(cluster).values())
 
     simulate(scenario, shop())
+
+
+def without_web(version: int = 1) -> StackSpec:
+    """Loads a stack file that has only the service ``other``, which has no volume."""
+    spec = shop(others={"other": {"image": "box", "environment": [f"V={version}"]}})
+    spec.services.remove(next(each for each in spec.services if each.annotations.name == "shop_web"))
+    return spec
+
+
+async def apply(cluster: Cluster, spec: StackSpec, **options: Any) -> str:
+    """Deploys a stack, waits for its rollout, and returns the warnings."""
+    response = await cluster.manager.control.stacks.apply(control.ApplyStackRequest(spec=spec, **options))
+    await asyncio.sleep(90)
+    return " ".join(response.warnings)
+
+
+async def prune_web(cluster: Cluster) -> None:
+    await asyncio.sleep(60)
+    await apply(cluster, without_web(), prune=True)
+    assert {task.service_name for task in live(cluster)} == {"shop_other"}
+
+
+@pytest.mark.parametrize("keys", [keys for keys, _ in SHAPES.values()], ids=SHAPES)
+def test_a_rollback_gets_back_the_volumes_of_a_pruned_service(keys: dict[str, Any]) -> None:
+    """A prune spares them meanwhile, also after further deploys."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        await prune_web(cluster)
+        await apply(cluster, without_web(2))
+        assert {volume for _, volume in first.values()} <= set(await spared_by_prune(cluster))
+        response = await roll_back(cluster, to=1)
+        await asyncio.sleep(90)
+        assert mounted(cluster) == first
+        assert "gets back the data" in " ".join(response.warnings)
+        await apply(cluster, shop(2, **keys))
+        assert mounted(cluster) == first
+
+    simulate(scenario, shop(**keys))
+
+
+def test_an_atomic_deploy_gets_back_the_volume_of_a_service_that_had_to_stop_first() -> None:
+    """The failing service takes over a named volume, so the pruned one is removed before the release has succeeded."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first, service_id = mounted(cluster), cluster.web.id
+        await asyncio.sleep(60)
+        renamed = shop(0, image="box", volumes=["data:/named"])
+        renamed.services[0].annotations.name = "shop_renamed"
+        await apply(cluster, renamed, prune=True, atomic_timeout_ms=30_000)
+        assert cluster.web.id != service_id
+        assert mounted(cluster) == first
+
+    simulate(scenario, shop(volumes=["data:/named"]))
+
+
+@pytest.mark.parametrize("is_redeployed", [False, True])
+def test_only_a_rollback_gets_back_the_volume_of_a_removed_service(*, is_redeployed: bool) -> None:
+    """A deploy starts with an empty volume, as in Compose, and says how to save the old one."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((node_id, volume),) = mounted(cluster).values()
+        await asyncio.sleep(60)
+        removal = control.RemoveRequest(kind=OBJECT_KIND_SERVICE, reference="shop_web")
+        await cluster.manager.control.objects.remove(removal)
+        await asyncio.sleep(30)
+        if is_redeployed:
+            assert f"orch volume export {volume} " in await apply(cluster, shop())
+        else:
+            await roll_back(cluster, to=1)
+        assert (mounted(cluster)["shop_web", 1] != (node_id, volume)) == is_redeployed
+        assert owned(cluster) == set(mounted(cluster).values())
+
+    simulate(scenario, shop())
+
+
+def test_a_rollback_gets_back_a_volume_after_its_service_was_deployed_again_without_one() -> None:
+    """The old volume is given up only when the replica gets a new one."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        await prune_web(cluster)
+        await apply(cluster, shop(image="box"))
+        await roll_back(cluster, to=1)
+        assert mounted(cluster) == first
+
+    simulate(scenario, shop())
+
+
+def test_another_stack_does_not_get_the_volume_of_a_removed_service_with_the_same_name() -> None:
+    """Nor does it make the first stack give the volume up."""
+
+    async def scenario(cluster: Cluster) -> None:
+        (first,) = mounted(cluster).values()
+        await prune_web(cluster)
+        document = io.BytesIO(json.dumps({"services": {"db": {"image": "redis"}}}).encode())
+        assert first[1] not in await apply(cluster, orch.load_stack(document, name="shop_x").spec)
+        assert mounted(cluster)["shop_x_db", 1] != first
+        await cluster.manager.control.stacks.remove(control.RemoveStackRequest(name="shop_x"))
+        await asyncio.sleep(30)
+        await roll_back(cluster, to=1)
+        assert mounted(cluster) == {("shop_x_db", 1): first}
+
+    simulate(scenario, shop(image="box", others={"x_db": {"image": "redis"}}))
+
+
+@pytest.mark.parametrize("end", ["history", "stack rm", "volume rm"])
+def test_the_volume_of_a_pruned_service_is_not_kept_for_ever(end: str) -> None:
+    """It goes with the last release that has the service, with its stack, or when the user removes it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((node_id, volume),) = mounted(cluster).values()
+        listing = control.NodeResponse(node_id=node_id)
+        listing.result.volume_list.volumes.add(name=volume)
+
+        def deleted_with_stack() -> list[str]:
+            return [each.name for each in stack_volumes(cluster.store, "shop", [listing]) if not each.keep_reason]
+
+        await prune_web(cluster)
+        assert owned(cluster) == {(node_id, volume)}
+        assert deleted_with_stack() == [volume]
+        if end == "history":
+            for version in range(2, 2 + defaults.STACK_HISTORY):
+                await apply(cluster, without_web(version))
+        elif end == "stack rm":
+            await cluster.manager.control.stacks.remove(control.RemoveStackRequest(name="shop"))
+            await asyncio.sleep(30)
+            assert deleted_with_stack() == [volume]
+        else:
+            next(agent for agent in cluster.agents if agent.node_id == node_id).volumes.volumes.add(name=volume)
+            call = control.CallNodesRequest(node=node_id, call={"volume_remove": {"name": volume}})
+            await cluster.manager.control.CallNodes(call, None)
+        assert not owned(cluster)
+        assert volume not in await spared_by_prune(cluster)
+        assert volume not in await apply(cluster, shop())
+        assert mounted(cluster)["shop_web", 1][1] != volume
+
+    simulate(scenario, shop())
+
+
+def test_the_volume_of_a_pruned_service_can_be_moved() -> None:
+    """It still belongs to its stack, and a rollback finds it on the new node."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((source, volume),) = mounted(cluster).values()
+        await prune_web(cluster)
+        next(agent for agent in cluster.agents if agent.node_id == source).volumes.volumes.add(name=volume)
+        target = min({"node0", "node1", "node2"} - {source})
+        with willing_nodes():
+            await transfer_outputs(cluster, Transfer(kind=Transfer.KIND_MOVE, name=volume, target=target))
+        await apply(cluster, without_web(2))
+        await roll_back(cluster, to=1)
+        assert mounted(cluster) == {("shop_web", 1): (target, volume)}
+
+    simulate(scenario, shop())
+
+
+def test_the_volumes_of_a_pruned_global_service_stay_on_their_nodes() -> None:
+    """Every node has its own, so a rollback could not mount one that a drain has moved."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node_id, volume = min(owned(cluster))
+        await prune_web(cluster)
+        assert (node_id, volume) in owned(cluster)
+        assert is_bound_to_node(cluster.store, volume, node_id)
+        assert not movable_volumes(cluster.store, node_id)
+
+    simulate(scenario, shop(deploy={"mode": "global"}))
+
+
+@pytest.mark.parametrize("after", [without_web(), shop(image="box")], ids=["pruned", "dropped"])
+def test_a_rollback_does_not_start_empty_after_the_node_of_a_kept_volume_was_removed(after: StackSpec) -> None:
+    """The replica waits until the user gives the lost volume up."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((node_id, volume),) = mounted(cluster).values()
+        await apply(cluster, after, prune=True)
+        await disconnect(cluster, node_id)
+        removal = control.RemoveRequest(kind=OBJECT_KIND_NODE, reference=node_id, force=True)
+        await cluster.manager.control.objects.remove(removal)
+        await asyncio.sleep(15)
+        response = await roll_back(cluster, to=1)
+        assert not mounted(cluster)
+        assert f"orch volume rm {volume}" in " ".join(response.warnings)
+        assert "gets back" not in " ".join(response.warnings)
+
+    simulate(scenario, shop())
+
+
+def test_deploys_of_other_services_release_a_dropped_volume() -> None:
+    """They push the last release that mounts it out of the history."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await apply(cluster, shop(2, image="box"))
+        for version in range(1, 1 + defaults.STACK_HISTORY):
+            assert owned(cluster) or version > 2
+            await apply(cluster, shop(3, {"other": BOX | {"environment": [f"V={version}"]}}, image="box"))
+        assert not owned(cluster)
+
+    simulate(scenario, shop())
+
+
+def test_renewing_leaves_a_volume_alone_that_only_a_rollback_would_mount() -> None:
+    """The service is not restarted for it. A deploy that would mount the volume again does renew it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = owned(cluster)
+        await apply(cluster, shop(image="box"))
+        running = cluster.running()
+        await apply(cluster, shop(image="box"), renew_anonymous_volumes=True)
+        assert (owned(cluster), cluster.running()) == (first, running)
+        assert "gets back" not in await apply(cluster, shop(), renew_anonymous_volumes=True)
+        assert owned(cluster) == set(mounted(cluster).values()) != first
+
+    simulate(scenario, shop())
+
+
+def test_the_kept_volume_of_a_replica_that_was_scaled_away_causes_no_warning() -> None:
+    """The other replica has its data back, so later deploys have nothing to say."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await apply(cluster, shop(image="box"))
+        assert "gets back" in await apply(cluster, shop())
+        assert "earlier release" not in await apply(cluster, shop(2))
+
+    simulate(scenario, shop(deploy={"replicas": 2}))
 
 
 def test_renewing_replaces_only_the_tasks_with_volumes_and_only_once() -> None:

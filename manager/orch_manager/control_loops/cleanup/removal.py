@@ -11,7 +11,7 @@ from orch_manager.scheduling.data_safety.copies import is_lost_with_node
 from orch_manager.state import task_states
 from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
 from orch_manager.state.reconcile_errors import attempt, tolerate
-from orch_manager.state.volumes.anonymous import as_given_up
+from orch_manager.state.volumes.anonymous import as_left_by_service, release_unrestorable
 from orch_manager.state.volumes.copies import LOST, as_lost, predecessors_after_loss, without_service
 from orch_manager.state.volumes.stacks import copies_left_by
 from orch_manager.store.schema import Kind, StoreObject, copy_of
@@ -63,7 +63,7 @@ class RemovalLoop:
             self._services[old.service_id] = None
         elif isinstance(new, Service) and new.pending_delete:
             self._services[object_id] = None
-        # A new release may have pushed an old release out of the history, which frees its secrets and configs.
+        # A new release may have pushed an old release out of the history, which frees what was kept for it.
         elif isinstance(new, Stack):
             self._dirty |= new.pending_delete or (isinstance(old, Stack) and new.current.number != old.current.number)
         elif isinstance(new, Network):
@@ -91,6 +91,9 @@ class RemovalLoop:
             del self._services[service_id]
         self._drop_copies(transaction)
         if not self._dirty or not transaction.has_room():
+            return None
+        # This must finish before a removed stack is deleted, or a new stack with its name could reclaim the volumes.
+        if not release_unrestorable(transaction):
             return None
         self._dirty = False
         self._dependent_ids = set()
@@ -218,13 +221,13 @@ class RemovalLoop:
 def _leave_copies(transaction: Transaction, service: Service) -> bool:
     """Removes a deleted service from the records of the volume copies that it shared with other services.
 
-    Its anonymous volumes are given up.
+    Its anonymous volumes are kept for a rollback, or given up.
 
     Returns False if the transaction is too full for all the changes.
     """
     name = service.spec.annotations.name
     for copy in transaction.find(VolumeCopy, service_name=name):
-        edited = as_given_up(transaction, copy) if copy.anonymous_path else without_service(copy, name)
+        edited = as_left_by_service(transaction, copy) if copy.anonymous_path else without_service(copy, name)
         if edited != copy:
             if not transaction.has_room():
                 return False

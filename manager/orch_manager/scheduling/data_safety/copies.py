@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 
 from orch_manager.scheduling.data_safety.survey import Survey, may_run, needs_its_data, serving_revisions
 from orch_manager.state import queries, task_states
-from orch_manager.state.volumes.anonymous import is_replaceable, with_replica_volumes
+from orch_manager.state.volumes.anonymous import is_replaceable, mounting_specs, with_replica_volumes
 from orch_manager.state.volumes.copies import CURRENT, copies_of, copy_on, local_volumes, volume_sources
 from orch_manager.state.volumes.protection import is_volume_protected
 from orch_manager.store.schema import copy_of
@@ -101,6 +101,8 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
     """
     if copy.state != CURRENT or copy.volume.startswith(ORPHAN_PREFIX):
         return False
+    if copy.kept_for:
+        return any(not is_replaceable(Service(spec=spec)) for spec in mounting_specs(reader, copy))
     if copy.anonymous_path:
         services = (reader.get(Service, task.service_id) for task in _owners(reader, copy))
         return any(service and not service.pending_delete and not is_replaceable(service) for service in services)

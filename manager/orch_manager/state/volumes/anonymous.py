@@ -1,8 +1,9 @@
 """Keeps the anonymous volumes of a stack's replicas from one task to the next (decision 123).
 
 A replica owns a volume while a `VolumeCopy` has its `anonymous_path`. After an update that no longer mounts the volume,
-the replica still owns it for as long as a rollback would mount it. Giving the volume up leaves an unused copy, which
-`orch volume prune` and `orch stack rm --volumes` delete.
+or the removal of its service, the volume is kept for as long as a rollback would mount it (`kept_for`). The volume of a
+removed service also names its stack in `left_by`, and no service owns it until a rollback of that stack reclaims it.
+Giving the volume up leaves an unused copy, which `orch volume prune` and `orch stack rm --volumes` delete.
 """
 
 from __future__ import annotations
@@ -32,14 +33,43 @@ def keeps_anonymous_volumes(spec: ServiceSpec) -> bool:
 
 def service_copies(reader: StoreReader, service_name: str) -> list[VolumeCopy]:
     """Returns the anonymous volumes that the replicas of a service own."""
-    return [copy for copy in reader.find(VolumeCopy, service_name=service_name) if copy.anonymous_path]
+    copies = reader.find(VolumeCopy, service_name=service_name)
+    return [copy for copy in copies if copy.anonymous_path and not copy.left_by.stack]
 
 
 def replica_copies(reader: StoreReader, task: Task) -> list[VolumeCopy]:
     """Returns the anonymous volumes that a task's replica owns."""
     if not task.keeps_anonymous_volumes:
         return []
-    return reader.find(VolumeCopy, anonymous_of=(task.service_name, slot_of(task)))
+    copies = reader.find(VolumeCopy, anonymous_of=(task.service_name, slot_of(task)))
+    return [copy for copy in copies if not copy.left_by.stack]
+
+
+def removed_service_copies(reader: StoreReader, stack_name: str, service_name: str) -> list[VolumeCopy]:
+    """Returns the anonymous volumes that a stack keeps for a rollback to a release with a service that was removed."""
+    copies = reader.find(VolumeCopy, service_name=service_name)
+    return [copy for copy in copies if copy.anonymous_path and copy.left_by.stack == stack_name]
+
+
+def stack_name_of(reader: StoreReader, copy: VolumeCopy) -> str:
+    """Returns the name of the stack that has left a copy behind, or whose service owns it as an anonymous volume."""
+    service = _owner(reader, copy)
+    return _stack_name(reader, service) if service else copy.left_by.stack
+
+
+def _stack_name(reader: StoreReader, service: Service) -> str:
+    return (reader.get(Stack, service.stack_id) or Stack()).annotations.name
+
+
+def _owner(reader: StoreReader, copy: VolumeCopy) -> Service | None:
+    """Returns the service whose replica owns an anonymous volume, or None for any other copy."""
+    if not copy.anonymous_path or copy.left_by.stack:
+        return None
+    return next(iter(reader.find(Service, name=_service_name(copy))), None)
+
+
+def _service_name(copy: VolumeCopy) -> str:
+    return next((entry.service_name for entry in copy.replicas), "")
 
 
 def is_replaceable(service: Service) -> bool:
@@ -119,7 +149,7 @@ def note_reported(task: Task) -> None:
 
 
 def record_new(transaction: Transaction, task: Task) -> None:
-    """Makes a task's replica the owner of the task's new anonymous volumes, and gives up those on its old node."""
+    """Makes a task's replica the owner of the task's new anonymous volumes, and gives up those that they replace."""
     service = transaction.get(Service, task.service_id)
     if service is None or not task.keeps_anonymous_volumes or not task_states.should_run(task):
         return
@@ -127,7 +157,9 @@ def record_new(transaction: Transaction, task: Task) -> None:
         copy = new_copy(name, task.node_id)
         if name != anonymous_name(task.id, path) or transaction.get(VolumeCopy, copy.id):
             continue
-        left = [each for each in replica_copies(transaction, task) if each.anonymous_path == path]
+        earlier = transaction.find(VolumeCopy, anonymous_of=(task.service_name, slot_of(task)))
+        own = (each for each in earlier if each.left_by.stack in ("", _stack_name(transaction, service)))
+        left = [each for each in own if each.anonymous_path == path]
         leave_behind(transaction, left, f"has started on {node_name(transaction, task.node_id)}")
         copy.state = CURRENT
         copy.anonymous_path = path
@@ -159,9 +191,7 @@ def as_given_up(reader: StoreReader, copy: VolumeCopy) -> VolumeCopy:
     edited.ClearField("anonymous_path")
     edited.ClearField("kept_for")
     edited.ClearField("replicas")
-    for entry in copy.replicas:
-        for service in reader.find(Service, name=entry.service_name):
-            edited.left_by.stack = (reader.get(Stack, service.stack_id) or Stack()).annotations.name
+    edited.left_by.stack = stack_name_of(reader, copy)
     return edited
 
 
@@ -178,20 +208,61 @@ def release_unmounted(transaction: Transaction, main: Service) -> None:
             if not running or copy.anonymous_path in paths or not transaction.has_room():
                 has_volumes = has_volumes or not copy.kept_for
                 continue
-            unmounted = _as_unmounted(transaction, service, copy)
+            current = _declarer(service.spec.task.container, copy.anonymous_path)
+            unmounted = _as_kept_for(transaction, copy, _declarers(transaction, copy) - {current})
             if unmounted != copy:
                 transaction.stage(unmounted)
     for edited in _marked_pod(transaction, main, has_volumes=has_volumes):
         transaction.stage(edited)
 
 
-def _as_unmounted(reader: StoreReader, service: Service, copy: VolumeCopy) -> VolumeCopy:
-    """Returns the record of an anonymous volume that its service no longer mounts: kept for a rollback, or given up."""
-    stack = reader.get(Stack, service.stack_id) or Stack()
-    name, path = service.spec.annotations.name, copy.anonymous_path
-    earlier = (spec.task.container for spec in restorable_specs([service], [stack]) if spec.annotations.name == name)
-    declarers = {_declarer(container, path) for container in earlier if is_meant_for(copy, container)}
-    declarers.discard(_declarer(service.spec.task.container, path))
+def as_left_by_service(reader: StoreReader, copy: VolumeCopy) -> VolumeCopy:
+    """Returns the record of an anonymous volume whose service is being deleted: kept for a rollback, or given up."""
+    left = copy_of(copy)
+    left.left_by.stack = stack_name_of(reader, copy)
+    return _as_kept_for(reader, left, _declarers(reader, left))
+
+
+def as_reclaimed(copy: VolumeCopy) -> VolumeCopy:
+    """Returns the record of a removed service's anonymous volume, handed to the service that a rollback restores."""
+    edited = copy_of(copy)
+    edited.ClearField("left_by")
+    return edited
+
+
+def release_unrestorable(transaction: Transaction) -> bool:
+    """Gives up the anonymous volumes that were kept for releases which can no longer be restored.
+
+    The writes are staged. Returns False if the transaction is too full for all of them.
+    """
+    for copy in transaction.find(VolumeCopy, kept_for_rollback=True):
+        edited = _as_kept_for(transaction, copy, _declarers(transaction, copy))
+        if edited != copy:
+            if not transaction.has_room():
+                return False
+            transaction.stage(edited)
+    return True
+
+
+def mounting_specs(reader: StoreReader, copy: VolumeCopy) -> list[ServiceSpec]:
+    """Returns the specs that get an anonymous volume, among its service's own and those that a rollback can restore.
+
+    The service's own spec counts because a rollback keeps `kept_for` set until its task has started.
+    """
+    service = _owner(reader, copy)
+    services = [service] if service else []
+    stacks = reader.find(Stack, name=stack_name_of(reader, copy))
+    specs = (*(each.spec for each in services), *restorable_specs(services, stacks))
+    name = _service_name(copy)
+    return [spec for spec in specs if spec.annotations.name == name and is_meant_for(copy, spec.task.container)]
+
+
+def _declarers(reader: StoreReader, copy: VolumeCopy) -> set[str]:
+    return {_declarer(spec.task.container, copy.anonymous_path) for spec in mounting_specs(reader, copy)}
+
+
+def _as_kept_for(reader: StoreReader, copy: VolumeCopy, declarers: set[str]) -> VolumeCopy:
+    """Returns the record of an anonymous volume with a new `kept_for`, or given up if that would be empty."""
     if not declarers:
         return as_given_up(reader, copy)
     edited = copy_of(copy)

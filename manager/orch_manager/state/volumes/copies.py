@@ -443,6 +443,14 @@ def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:
     return lost
 
 
+def inherit_anonymous_use(successor: VolumeCopy, old: VolumeCopy) -> None:
+    """Makes a copy take over the path of an anonymous volume from the copy that it replaces, and who keeps it."""
+    if old.anonymous_path:
+        successor.anonymous_path = old.anonymous_path
+        successor.kept_for[:] = old.kept_for
+        successor.left_by.CopyFrom(old.left_by)
+
+
 def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
     """Deletes the records of a volume's lost copies, now that `successor` has the volume's data.
 
@@ -451,8 +459,7 @@ def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
     lost = lost_copies(transaction, successor.volume)
     if len(lost) == 1:
         successor.is_shared = lost[0].is_shared
-        successor.anonymous_path = lost[0].anonymous_path
-        successor.kept_for[:] = lost[0].kept_for
+        inherit_anonymous_use(successor, lost[0])
         for entry in lost[0].replicas:
             _add_slots(successor, entry.service_name, entry.slots)
     for copy in lost:
@@ -552,9 +559,7 @@ def record_restored(
     new.ClearField("standby")
     new.ClearField("conversion_failure")
     for old in replaced:
-        if not new.anonymous_path:
-            new.anonymous_path = old.anonymous_path
-            new.kept_for[:] = old.kept_for
+        inherit_anonymous_use(new, old)
         old.ClearField("anonymous_path")
         old.ClearField("kept_for")
         for entry in old.replicas:

@@ -19,6 +19,7 @@ from orch_manager.state.volumes.copies import (
     as_lost,
     copies_of,
     copy_on,
+    inherit_anonymous_use,
     local_volumes,
     lost_copies,
     new_copy,
@@ -83,7 +84,7 @@ def keep_surviving_volumes(state: State, node_id: str, volumes: Iterable[str]) -
         copy.state = CURRENT
         copy.generation = recorded.generation + 1
         copy.is_shared = lost[0].is_shared
-        copy.anonymous_path = lost[0].anonymous_path
+        inherit_anonymous_use(copy, lost[0])
         copy.replicas.extend(lost[0].replicas)
         state.remove(VolumeCopy, lost[0].id)
         state.put(copy)
