@@ -18,7 +18,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_proto.control_pb2 import ApplyStackRequest, Spec, StackRollback, UpdateRequest
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, ROLLOUT_PHASE_SUCCEEDED, Service, Stack, Task
-from orch_proto.specs_pb2 import StackSpec
+from orch_proto.specs_pb2 import StackSource, StackSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, OBJECT_KIND_SERVICE, TaskState
 from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.cluster import service, stack
@@ -370,7 +370,7 @@ def test_the_client_says_what_it_waits_for(kind: str, how: str) -> None:
             else:
                 spec = release(3, kind, "migrate") if how == "deploy" else release(1, kind, "")
                 change = await stacks.deploy(
-                    orch.LoadedStack(spec, (), (), "", orch.NameSource.COMMAND_LINE), prune=True
+                    orch.LoadedStack(spec, (), (), StackSource(), orch.NameSource.COMMAND_LINE), prune=True
                 )
             assert any("still running" in each.remark for each in change.changes)
             progress = await last_progress(stacks.wait(change, timeout_s=60))

@@ -11,6 +11,7 @@ from orch._convergence.wait import last_progress
 from orch_manager.state import task_states
 from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import StackSource
 from support.simulation.client_harness import (
     client,
     virtual_clocks,  # noqa: F401 -- a fixture
@@ -97,7 +98,7 @@ def test_no_deploy_resumes_what_was_paused_manually(change: str) -> None:
             await request(cluster, pause=True)
             spec = shop(V2 + WATCHFUL + change)
             spec.services.append(service("db", 1))
-            loaded = orch.LoadedStack(spec, (), (), "", orch.NameSource.COMMAND_LINE)
+            loaded = orch.LoadedStack(spec, (), (), StackSource(), orch.NameSource.COMMAND_LINE)
             assert "orch rollout resume shop_web" in "".join((await client(cluster).stacks.deploy(loaded)).warnings)
             await edit(cluster, lambda _: None)
             assert update_state(cluster.web) == types.UPDATE_STATE_PAUSED

@@ -17,6 +17,7 @@ from orch_gateway.mirror import MirroredState
 from orch_manager.state import task_states
 from orch_model.services.rollouts import has_paused_update, update_state
 from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import StackSource
 from orch_proto.types_pb2 import FAILURE_ACTION_PAUSE, UPDATE_STATE_COMPLETED
 from support.simulation.client_harness import (
     client,
@@ -71,7 +72,7 @@ def test_a_wait_ends_when_the_old_programs_have_exited(how: str) -> None:
                 "prune": stack(service("db", 1)),
             }
             if how in specs:
-                loaded = orch.LoadedStack(specs[how], (), (), "", orch.NameSource.COMMAND_LINE)
+                loaded = orch.LoadedStack(specs[how], (), (), StackSource(), orch.NameSource.COMMAND_LINE)
                 await api.stacks.wait_converged(await api.stacks.deploy(loaded, prune=True))
             elif how in ("rm", "stack rm"):
                 await (api.services.remove("shop_web") if how == "rm" else api.stacks.remove("shop"))
@@ -122,7 +123,9 @@ def test_a_failed_deploy_names_the_dependency_that_is_down() -> None:
             proxy = service("web", 1)
             proxy.depends_on.add(service="shop_api", required=True)
             api = client(cluster)
-            loaded = orch.LoadedStack(stack(service("api", 1), proxy), (), (), "", orch.NameSource.COMMAND_LINE)
+            loaded = orch.LoadedStack(
+                stack(service("api", 1), proxy), (), (), StackSource(), orch.NameSource.COMMAND_LINE
+            )
             waiting = asyncio.create_task(last_progress(api.stacks.wait(await api.stacks.deploy(loaded))))
             while not waiting.done():
                 await asyncio.sleep(0.05)
@@ -242,7 +245,9 @@ def test_a_wait_reports_a_fallback_to_stop_first_once() -> None:
     async def scenario() -> None:
         async with deployed(shop(ONE_PER_NODE)) as cluster:
             api = client(cluster)
-            loaded = orch.LoadedStack(shop(ONE_PER_NODE + START_FIRST + V2), (), (), "", orch.NameSource.COMMAND_LINE)
+            loaded = orch.LoadedStack(
+                shop(ONE_PER_NODE + START_FIRST + V2), (), (), StackSource(), orch.NameSource.COMMAND_LINE
+            )
             progress = await api.stacks.wait_converged(await api.stacks.deploy(loaded))
             [warning] = progress.warnings
             assert warning.startswith("shop_web had no room for start-first")
@@ -265,7 +270,7 @@ def test_a_broken_member_of_a_pod_ends_the_wait(broken: str, other: str, *, is_u
             specs[broken].task.container.env.append("BROKEN=1")
             specs["vpn"].update.failure_action, specs["vpn"].update.max_failure_ratio = FAILURE_ACTION_PAUSE, 0
             api = client(cluster)
-            loaded = orch.LoadedStack(stack(*specs.values()), (), (), "", orch.NameSource.COMMAND_LINE)
+            loaded = orch.LoadedStack(stack(*specs.values()), (), (), StackSource(), orch.NameSource.COMMAND_LINE)
             last = await last_progress(api.stacks.wait(await api.stacks.deploy(loaded), timeout_s=40))
             assert last.outcome is (orch.Outcome.ROLLED_BACK if is_update else orch.Outcome.FAILED)
             reason = "update paused" if is_update else f"waits for shop_{broken}, which is in its pod"

@@ -21,6 +21,7 @@ from orch_proto.control_pb2 import (
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Cluster as ClusterObject
 from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import StackSource
 from orch_proto.types_pb2 import CANARY_STAGE_WAITING
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
@@ -180,7 +181,7 @@ def test_nothing_waits_for_an_idle_service() -> None:
         spec.services.append(service("api", 1))
         spec.services[1].depends_on.add(service="shop_web", required=True)
         async with asyncio.timeout(5):
-            loaded = orch.LoadedStack(spec, (), (), "", orch.NameSource.COMMAND_LINE)
+            loaded = orch.LoadedStack(spec, (), (), StackSource(), orch.NameSource.COMMAND_LINE)
             progress = await api.stacks.wait_converged(await api.stacks.deploy(loaded))
         assert {each.name: each.state for each in progress.services} == {"shop_web": "idle", "shop_api": "converged"}
         assert cluster.is_idle
