@@ -5,6 +5,7 @@ The leader does the rest: it keeps the images' digests, and the content of the s
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from typing import Final
 
@@ -49,6 +50,7 @@ def keep_running_settings(before: LoadedStack, after: LoadedStack, running: Stac
             report.error(mount.mark, "", what, "its source was not deployed with the stack", _USE_THE_COMMAND)
     _keep_volumes(before, after, running)
     _check_kept_content(before, after, report)
+    _check_home_mounts(before, after, report)
     report.raise_if_problems()
     return report.warnings
 
@@ -143,9 +145,22 @@ def _keep_volumes(before: LoadedStack, after: LoadedStack, running: StackSpec) -
 def _check_kept_content(before: LoadedStack, after: LoadedStack, report: Report) -> None:
     """Refuses a secret or config whose content would have to come from a file or variable that was never deployed."""
     kept = {*after.spec.kept_secrets, *after.spec.kept_configs}
+    # A secret that only builds have used has an origin too, but its content never left the client.
+    deployed = {secret.annotations.name for secret in before.spec.secrets} | {*before.spec.kept_configs}
     for name, origin in after.content_origins.items():
-        earlier = before.content_origins.get(name)
+        earlier = before.content_origins.get(name) if name in deployed else None
         if name in kept and (earlier is None or earlier.location != origin.location):
             advice = f"use `environment:` with a stored variable, or {_USE_THE_COMMAND}"
             why = f"{origin.location} was not deployed with the stack"
             report.error(origin.mark, origin.path, f"{name} has no content", why, advice)
+
+
+def _check_home_mounts(before: LoadedStack, after: LoadedStack, report: Report) -> None:
+    """Refuses a new mount below ``~`` if the source has no HOME. The loader has made it a directory named ``~``."""
+    unexpanded = os.path.join(os.path.normpath(after.directory), "~")
+    deployed = {mount.source for service in before.spec.services for mount in service.task.container.mounts}
+    for service in after.spec.services:
+        for mount in service.task.container.mounts:
+            if mount.source.startswith(unexpanded) and mount.source not in deployed:
+                why, advice = "the home directory is not known here", "write the absolute path on the node"
+                report.error(None, service.annotations.name, f"cannot mount {mount.target}", why, advice)

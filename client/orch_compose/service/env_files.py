@@ -65,7 +65,9 @@ def read_text(full: str, mark: Mark, path: str, project: Project, *, required: b
             )
         elif required:
             hint = "create it, or write {path: …, required: false}"
-            project.report.error(mark, path, f"the env file {full} does not exist", "", hint)
+            project.report.error(
+                mark, path, f"the env file {full} does not exist", "", hint, cause=Cause.UNREADABLE_FILE
+            )
         return ""
     if len(data) > MAX_BYTES:
         project.report.error(mark, path, f"the file {full} is too large", f"the limit is {MAX_BYTES} bytes")
