@@ -9,19 +9,29 @@ from __future__ import annotations
 import shlex
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Literal
 
 from google.protobuf.json_format import MessageToDict
 
-from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole, repeat_if_out_of_date
+from orch import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    LoadedStack,
+    NotFound,
+    UserRole,
+    repeat_if_out_of_date,
+)
+from orch_compose.syntax.report import Cause
 from orch_docker.documents import Json
-from orch_gateway.web import repairs, stack_files
+from orch_gateway.web import repairs, sources, stack_files
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.proposals import Proposal, Target, flags
 from orch_model.enums import enum_word
 from orch_model.services.canary import promotion_refusal
-from orch_model.services.releases import is_successful
+from orch_model.services.releases import is_in_release, is_successful
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import (
     CHANGE_KIND_NONE,
@@ -52,7 +62,13 @@ async def _node(call: Call) -> Target:
 
 async def _stack(call: Call) -> Target:
     stack = await call.client.stacks.get(call.text("name"))
-    spec = await stack_files.running_spec(call.client, stack)
+    spec = specs.StackSpec()
+    spec.CopyFrom(stack.current.spec)
+    # After scaling or a rollback, the live services differ from those of the release.
+    services = await call.client.services.list(stack=stack.id)
+    live = [service.spec for service in services if service.stack_id == stack.id and is_in_release(service)]
+    del spec.services[:]
+    spec.services.extend(sorted(live, key=lambda each: each.annotations.name))
     return Target(stack.annotations.name, stack, spec, stack.current.number)
 
 
@@ -137,27 +153,61 @@ async def _roll_back_stack(call: Call, target: Target) -> Proposal:
 
 
 async def _deploy(call: Call, target: Target) -> Proposal:
-    stacks = call.client.stacks
+    source = await call.client.stacks.source(target.name)
+    opened = call.text("opened")
+    if not opened and (source.source.compose_files or source.running.services):
+        advice = "choose another name, or edit that stack's file"
+        raise AlreadyExists(f"cannot create stack {target.name}", "a stack with this name exists", advice)
     prune = call.flag("prune")
-    loaded = await stack_files.load(call.principal.name, target.spec, call.text("text"))
-    plan = await stacks.plan(loaded, prune=prune, resolve_image="changed")
-    plan.warnings.extend(map(str, loaded.warnings))
+    loaded = await stack_files.load(call.principal.name, source, files=call.texts_by_name("files"))
+    proposal = await _plan_edit(call, target, loaded, prune=prune)
+    paths = [file.path for file in loaded.source.compose_files]
+    command = ["deploy", *paths, "--stack", target.name, "--resolve-image", "changed"]
+    command += [f"--profile={profile}" for profile in loaded.source.profiles]
+    command += flags(prune=prune, grant=bool(_risky(proposal.plan)))
+    risks = list(proposal.risks)
+    if opened and sources.have_files_changed(source, opened):
+        risks.append(f"{await _last_change(call, target, opened)} since you opened the file; your file replaces that")
+    kept = [*loaded.spec.kept_secrets, *loaded.spec.kept_configs]
+    return replace(proposal, command=command, risks=risks, details={"kept": kept})
+
+
+async def _change_variables(call: Call, target: Target) -> Proposal:
+    variables, removed = call.texts_by_name("variables"), call.texts("removed")
+    source = await call.client.stacks.source(target.name)
+    loaded = await stack_files.load(call.principal.name, source, variables=variables, removed_variables=removed)
+    proposal = await _plan_edit(call, target, loaded, prune=False)
+    # The command has a placeholder for each value. Loading has checked the names, so they need no quotes.
+    arguments = {"set": [f"{name}=…" for name in variables], "rm": removed}
+    options = flags(grant=bool(_risky(proposal.plan)))
+    commands = [
+        " ".join(["orch", "env", verb, shlex.quote(target.name), *words, *options])
+        for verb, words in arguments.items()
+        if words
+    ]
+    return replace(proposal, command=" && ".join(commands))
+
+
+async def _plan_edit(call: Call, target: Target, loaded: LoadedStack, *, prune: bool) -> Proposal:
+    """Plans the deploy of a stack whose files or variables were edited. The caller adds the command."""
+    stacks = call.client.stacks
+    plan = await stacks.plan(loaded, prune=prune)
     risks = _risky(plan)
-    command = ["deploy", f"{target.name}.yml", "--stack", target.name, "--resolve-image", "changed"]
-    command += flags(prune=prune, grant=bool(risks))
-    if target.item.id and target.state != call.text("opened"):
-        opened = call.text("opened")
-        what = "since you opened the file" if opened else "of a stack with this name"
-        risks.append(f"{await _last_change(call, target, opened)} {what}; your file replaces that")
+    for warning in loaded.warnings:
+        if warning.cause == Cause.UNSET_VARIABLE:  # The empty string that takes its place could replace a password.
+            risks.append(str(warning))
+        else:
+            plan.warnings.append(str(warning))
     run = partial(
         stacks.deploy,
         loaded,
         prune=prune,
-        resolve_image="changed",
         if_release=target.release,
         confirm=lambda grants: all(grant in plan.grants for grant in grants),
     )
-    return Proposal(command, plan, run, risks, {"kept": [*loaded.spec.kept_secrets, *loaded.spec.kept_configs]})
+    # If the latest release fails after the preview, the edit starts from the files and variables of an earlier one.
+    assert loaded.edit is not None
+    return Proposal([], plan, run, risks, terms=[loaded.edit.release])
 
 
 async def _remove_stack(call: Call, target: Target) -> Proposal:
@@ -198,6 +248,7 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[Target]], Callable
     "rollback-stack": (_stack, _roll_back_stack),
     "remove-stack": (_stack, _remove_stack),
     "deploy": (_stack_or_new, _deploy),
+    "change-variables": (_stack, _change_variables),
     "drain": _on_node("drain", availability=specs.NODE_AVAILABILITY_DRAIN),
     "pause-node": _on_node("update --availability pause", availability=specs.NODE_AVAILABILITY_PAUSE),
     "activate": _on_node("activate", availability=specs.NODE_AVAILABILITY_ACTIVE),
@@ -209,7 +260,7 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[Target]], Callable
 async def _last_change(call: Call, target: Target, seen: str) -> str:
     """Returns a phrase that says who last changed an object, such as "alice deployed release 7".
 
-    `seen` is the object's `Target.state` from when the user last saw it.
+    `seen` is a token from when the user last saw the object, which starts with its release number like `Target.state`.
     """
     item = target.item
     if isinstance(item, Stack) and target.release and not target.has_release_of(seen):
@@ -252,7 +303,7 @@ async def _preview(call: Call) -> AsyncGenerator[Json]:
     yield {
         "seen": target.state,
         "terms": proposal.digest,
-        "command": shlex.join(["orch", *proposal.command]),
+        "command": proposal.command_line,
         "changes": _changes(plan.changes),
         "placements": [MessageToDict(placement) for placement in plan.placements],
         "grants": [_granted(grant) for grant in plan.grants if grant.is_new and _granted(grant) not in proposal.risks],
@@ -282,13 +333,6 @@ async def _act(call: Call) -> AsyncGenerator[Json]:
     yield {"warnings": [text for text in getattr(result, "warnings", ()) if text not in shown]}
 
 
-async def _stack_file(call: Call) -> AsyncGenerator[Json]:
-    target = await _stack(call)
-    source = target.item.current.source
-    text = await stack_files.editable_text(call.principal.name, target.spec, source)
-    yield {"text": text, "source": source, "opened": target.state}
-
-
 async def _stack_changes(call: Call) -> AsyncGenerator[Json]:
     name = call.text("name")
     number = call.integer("release")
@@ -303,6 +347,5 @@ async def _stack_changes(call: Call) -> AsyncGenerator[Json]:
 ROUTES: Final = (
     Route("preview", _preview, UserRole.DEPLOY),
     Route("act", _act, UserRole.DEPLOY),
-    Route("stack-file", _stack_file),
     Route("stack-changes", _stack_changes),
 )

@@ -102,6 +102,13 @@ class Call:
             raise InvalidArgument("invalid request", f"{name} is not a list of strings")
         return values
 
+    def texts_by_name(self, name: str) -> dict[str, str]:
+        """Returns an argument that is an object whose values are strings, or an empty dict if it is absent."""
+        values = self.arguments.get(name, {})
+        if not isinstance(values, dict) or not all(isinstance(value, str) for value in values.values()):
+            raise InvalidArgument("invalid request", f"{name} is not an object of strings")
+        return values
+
     def integer(self, name: str, maximum: int = 2**53) -> int:
         """Returns an integer argument, which must be from 0 to `maximum`, or 0 if it is absent."""
         value = self.arguments.get(name, 0)

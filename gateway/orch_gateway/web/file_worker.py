@@ -1,4 +1,4 @@
-"""The sandboxed child process in which `stack_files` loads or exports one stack file.
+"""The sandboxed child process in which `stack_files` loads one edited stack.
 
 It reads the job as JSON from standard input, and writes the result as JSON to standard output.
 """
@@ -13,27 +13,33 @@ from typing import Any
 
 from google.protobuf import descriptor_pb2  # noqa: F401 -- protobuf would import it later, when no file can be opened
 
-from orch_compose.isolated import editable_text, load_isolated
+from orch_compose.editing import load_edited
 from orch_compose.syntax.report import ComposeError, Problem
 from orch_model.limits import stack_size_problems
 from orch_proto import defaults
-from orch_proto.specs_pb2 import StackSpec
+from orch_proto.control_pb2 import ApplyStackRequest, GetStackSourceResponse
 
 
 def _run(job: dict[str, Any]) -> dict[str, Any]:
-    stored = StackSpec.FromString(base64.b64decode(job["stored"]))
-    if job["job"] == "export":
-        return {"text": editable_text(stored, job["text"])}
+    source = GetStackSourceResponse.FromString(base64.b64decode(job["source"]))
     try:
-        loaded = load_isolated(job["text"], stored)
+        loaded = load_edited(
+            source, files=job["files"], variables=job["variables"], removed_variables=job["removed_variables"]
+        )
     except ComposeError as error:
         return {"problems": error.problems}
     if too_large := next(stack_size_problems(loaded.spec), ""):
         return {"problems": [Problem(None, "", too_large)]}
+    request = ApplyStackRequest(
+        spec=loaded.spec,
+        source=loaded.source,
+        edit=loaded.edit,
+        may_finish=loaded.may_finish,
+        inactive_services=loaded.inactive_services,
+    )
     return {
-        "spec": base64.b64encode(loaded.spec.SerializeToString()).decode(),
+        "request": base64.b64encode(request.SerializeToString()).decode(),
         "warnings": loaded.warnings,
-        "inactive_services": loaded.inactive_services,
         "route_marks": loaded.route_marks,
     }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -39,8 +40,8 @@ class Target:
 class Proposal:
     """A planned action of the web UI: the dry run to preview, and the function that carries it out."""
 
-    #: The arguments of the equivalent `orch` command.
-    command: list[str]
+    #: The arguments of the equivalent `orch` command, or a whole command line that must not be quoted.
+    command: list[str] | str
     plan: PlanStackResponse
     #: Makes the change, unless the object was written to after it was read. Its result may have `warnings`.
     run: Callable[[], Awaitable[Any]]
@@ -50,6 +51,11 @@ class Proposal:
     #: The parts of the plan that can change even though the object does not. If they differ from the preview, the
     #: action is refused.
     terms: Sequence[object] = ()
+
+    @property
+    def command_line(self) -> str:
+        """The equivalent command, as the user would type it in a shell."""
+        return self.command if isinstance(self.command, str) else shlex.join(["orch", *self.command])
 
     @property
     def digest(self) -> str:

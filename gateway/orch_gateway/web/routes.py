@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_docker.documents import Json
-from orch_gateway.web import actions, events, explain, logs, repairs, shell, traffic, usage, volumes
+from orch_gateway.web import actions, events, explain, logs, repairs, shell, sources, traffic, usage, volumes
 from orch_gateway.web.calls import Call, CallServer, Route, Viewer
 from orch_gateway.web.feed import Feeds
 from orch_model.access.teams import stated_name
@@ -34,6 +34,7 @@ ROUTES: Final = {
         *logs.ROUTES,
         *repairs.ROUTES,
         *shell.ROUTES,
+        *sources.ROUTES,
         *traffic.ROUTES,
         *usage.ROUTES,
         *volumes.ROUTES,

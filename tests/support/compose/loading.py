@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 from orch_compose.loader import LoadedStack, LoadOptions, SourceFile, load_stack
 from orch_compose.syntax.report import ComposeError
-from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+from orch_proto.control_pb2 import GetStackSourceResponse
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, StackSpec
 
 DIRECTORY = "/stack"
 
@@ -28,6 +29,16 @@ def load(
 
     sources = [SourceFile(f"{'abcdef'[index]}.yml", text) for index, text in enumerate(texts)]
     return load_stack(sources, LoadOptions(DIRECTORY, env or {}, stack=stack, profiles=profiles), read)
+
+
+def as_stored(loaded: LoadedStack, running: StackSpec | None = None) -> GetStackSourceResponse:
+    """Returns what `Stacks.source` returns after a stack's first deploy. `running` defaults to the loaded spec."""
+    stored = GetStackSourceResponse(source=loaded.source, release=1, current_release=1, running=running or loaded.spec)
+    for secret in stored.running.secrets:
+        secret.ClearField("data")
+    for config in stored.running.configs:
+        config.ClearField("data")
+    return stored
 
 
 def service(text: str, **options: object) -> ServiceSpec:

@@ -8,21 +8,33 @@ from pathlib import Path
 
 import pytest
 
-from orch import ResourceExhausted, StackFileError
+from orch import FailedPrecondition, LoadedStack, ResourceExhausted, StackFileError, edit_stack
 from orch_gateway.web import stack_files
 from orch_proto import defaults
+from orch_proto.control_pb2 import GetStackSourceResponse
 from orch_proto.specs_pb2 import StackSpec
+from support.compose.loading import as_stored, load
 
-NEW = StackSpec(name="shop")
+NEW = GetStackSourceResponse(running=StackSpec(name="shop"))
+STACK = """
+include: [more/db.yml]
+services:
+  web: {image: "web:${TAG}", env_file: web.env, x-orch: {routes: [{host: a.test, port: 80}]}}
+  debug: {image: web, profiles: [debug]}
+"""
+
+
+async def load_new(text: str) -> LoadedStack:
+    return await stack_files.load("eve", NEW, files={"compose.yaml": text})
 
 
 def test_a_file_is_loaded_and_a_bomb_is_refused() -> None:
-    loaded = asyncio.run(stack_files.load("eve", NEW, "services: {web: {image: web, build: .}}"))
+    loaded = asyncio.run(load_new("services: {web: {image: web, build: .}}"))
     assert loaded.spec.services[0].annotations.name == "shop_web"
-    assert str(loaded.warnings[0]).startswith("shop.yml:1: services.web.build: the web UI does not build images")
+    assert "builds no image" in str(loaded.warnings[0])
     levels = "".join(f"x-{n + 1}: &a{n + 1} [{f'*a{n}, ' * 9}]\n" for n in range(20))
     with pytest.raises(StackFileError, match="too large"):
-        asyncio.run(stack_files.load("eve", NEW, f"x-0: &a0 [1]\n{levels}"))
+        asyncio.run(load_new(f"x-0: &a0 [1]\n{levels}"))
 
 
 def test_a_child_has_no_environment_and_is_killed_when_its_time_is_up(
@@ -35,7 +47,7 @@ def test_a_child_has_no_environment_and_is_killed_when_its_time_is_up(
     monkeypatch.setattr(defaults, "WEB_UI_FILE_TIMEOUT_MS", 700)
 
     async def scenario() -> None:
-        first, second = (asyncio.create_task(stack_files.load("eve", NEW, "")) for _ in range(2))
+        first, second = (asyncio.create_task(load_new("")) for _ in range(2))
         with pytest.raises(ResourceExhausted, match="more time or memory"):
             await first
         assert not second.done()
@@ -47,7 +59,19 @@ def test_a_child_has_no_environment_and_is_killed_when_its_time_is_up(
         assert (Path("/proc", pid).exists(), path) == (False, "None")
 
 
-def test_the_web_ui_knows_the_services_of_inactive_profiles() -> None:
-    """Pruning from the web UI keeps them too."""
-    loaded = asyncio.run(stack_files.load("eve", NEW, "services: {web: {image: x}, db: {image: x, profiles: [p]}}"))
-    assert loaded.inactive_services == (f"{NEW.name}_db",)
+def test_the_child_returns_everything_that_a_deploy_needs() -> None:
+    """The result is that of `edit_stack`, although the child cannot open a file."""
+    files = {"more/db.yml": "services: {db: {image: db}}", "web.env": "A=1"}
+    stored = as_stored(load(STACK, files=files, env={"TAG": "1"}))
+    variables = {"TAG": "2", "UNUSED": "ä\nb"}
+    loaded = asyncio.run(stack_files.load("eve", stored, variables=variables))
+    expected = edit_stack(stored, variables=variables)
+    for name in ("spec", "source", "edit", "may_finish", "inactive_services", "route_marks", "warnings"):
+        assert getattr(expected, name), name
+        assert getattr(loaded, name) == getattr(expected, name), name
+
+
+def test_a_stack_without_a_source_is_refused() -> None:
+    stored = GetStackSourceResponse(release=1, current_release=1, running=load("services: {web: {image: web}}").spec)
+    with pytest.raises(FailedPrecondition, match="no stored stack file"):
+        asyncio.run(stack_files.load("eve", stored, variables={"A": "1"}))
