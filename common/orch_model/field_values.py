@@ -1,4 +1,4 @@
-"""Formats the values of spec fields as a stack file writes them, for exported files and deploy plans.
+"""Formats the values of spec fields as a stack file writes them, for deploy plans.
 
 The module `field_keys` provides the matching keys.
 """

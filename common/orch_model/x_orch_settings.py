@@ -2,7 +2,7 @@
 
 Users give a setting as a key below ``x-orch``, or as a flag of ``orch service create`` and ``update``. Docker's clients
 drop ``x-orch``, so the service label ``orch.KEY`` is equivalent to the key. The key, the flag and the label are all
-derived from the setting's row, and so are exports, deploy plans and the reference. CONTRIBUTING.md shows how to add a
+derived from the setting's row, and so are deploy plans and the reference. CONTRIBUTING.md shows how to add a
 setting.
 
 Clients and the gateway turn all three forms into the same field before they send a spec. The managers check only that
@@ -270,7 +270,7 @@ _ROWS: Final = (
     Setting(
         "userns",
         "task.container.namespaces.user",
-        Switch(on="private", off="host"),  # an exported file has these words, under the key userns_mode
+        Switch(on="private", off="host"),  # a plan shows these words, under the key userns_mode
         "true makes the task's root unprivileged on the node, like the service's key `userns`",
     ),
     Setting(

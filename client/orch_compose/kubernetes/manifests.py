@@ -10,7 +10,6 @@ from typing import Any
 
 import yaml
 
-from orch_compose.export import QuotingDumper
 from orch_compose.kubernetes.storage import add_config_maps
 from orch_compose.kubernetes.translation import Translation, dns_label, take, untranslated
 from orch_compose.kubernetes.workloads import add_workload
@@ -21,11 +20,17 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 
 
-class _Dumper(QuotingDumper):
+class _Dumper(yaml.SafeDumper):
+    """A YAML dumper that writes no aliases, and quotes the strings that Kubernetes would read as another type."""
+
     def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002 - PyYAML's signature
         return True
 
 
+# PyYAML follows YAML 1.1, and would leave a string such as 1e3 or 0X1F unquoted, which Go reads as a number.
+_Dumper.add_implicit_resolver(
+    "tag:yaml.org,2002:float", re.compile(r"[-+.\d][\da-fA-FoOxX_.+-]*$"), list("-+.0123456789")
+)
 # Quote the strings y and n, because Kubernetes's YAML parser reads them as booleans.
 _Dumper.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"[yYnN]$"), list("yYnN"))
 _Dumper.add_representer(

@@ -18,7 +18,7 @@ from orch_support.text import is_decimal
 from orch_support.units import MAX_UINT32
 
 #: Maps each ``blkio_config`` list to the value key of its entries and the spec field to set.
-BY_DEVICE: Final = {
+_BY_DEVICE: Final = {
     "weight_device": ("weight", "weight"),
     "device_read_bps": ("rate", "read_bytes_per_s"),
     "device_write_bps": ("rate", "write_bytes_per_s"),
@@ -128,7 +128,7 @@ def read_block_io(service: MappingView, limits: Limits) -> None:
     config = service.view("blkio_config")
     limits.blkio_weight = config.integer("weight", 0, MAX_UINT32) or 0
     devices: dict[str, BlockDeviceLimit] = {}
-    for key, (entry_key, field) in BY_DEVICE.items():
+    for key, (entry_key, field) in _BY_DEVICE.items():
         for node, path in config.items(key):
             entry = MappingView(node, path, service.report)
             device = entry.text("path") or ""

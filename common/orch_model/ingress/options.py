@@ -1,6 +1,6 @@
 """The table of route options, with the key, field, syntax and help text of each.
 
-Stack files, flags, labels, deploy plans, exports and help are all derived from this table.
+Stack files, flags, labels, deploy plans and help are all derived from this table.
 """
 
 from __future__ import annotations

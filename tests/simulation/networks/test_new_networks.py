@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from orch_compose.export import export_stack
 from orch_model.network.new_networks import new_network
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_proto.control_pb2 import (
@@ -138,7 +137,6 @@ def test_every_way_to_create_a_network_applies_the_defaults_once() -> None:
             await assert_no_change(cluster, spec)
             (stored,) = cluster.store.all(Stack)
             await assert_no_change(cluster, stored.current.spec)
-            assert "ipv6" not in export_stack(stored.current.spec)
             networks = cluster.store.all(Network)
             assert [(each.spec.encrypted, len(each.ipam.pools)) for each in networks] == [(True, 2)] * 3
             assert not await problems(cluster)
@@ -195,10 +193,3 @@ def test_an_old_network_is_reported_on_a_node_without_ipv4() -> None:
             assert not await problems(cluster)
 
     run(scenario())
-
-
-def test_an_export_keeps_what_was_turned_off() -> None:
-    """Otherwise, the exported file would get the defaults on another cluster."""
-    text = export_stack(shop(disable_encryption=True, disable_ipv6=True))
-    assert "encrypted: 'false'" in text
-    assert "enable_ipv6: false" in text

@@ -18,14 +18,12 @@ import orch
 from orch._relative_mounts import shipped_files
 from orch._relative_mounts.local_files import FileChangedError, streamed
 from orch._relative_mounts.shipping import Shipment, ShippedImage, ship
-from orch_compose.export import export_stack
-from orch_compose.isolated import editable_text, load_isolated
-from orch_compose.syntax.report import ComposeError
 from orch_model.images.image_mounts import all_images
 from orch_model.images.references import image_reference_problem
 from orch_proto import defaults
 from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.errors import InvalidArgument
+from support.compose.loading import as_stored
 
 
 @pytest.fixture
@@ -180,20 +178,20 @@ def test_memory_does_not_grow_with_the_content(project: Path) -> None:
         tracemalloc.stop()
 
 
-def test_the_web_ui_keeps_shipped_content(project: Path) -> None:
+def test_an_edit_keeps_shipped_content(project: Path) -> None:
     """An edit of another setting keeps the secret and the image mount, and a new relative mount is refused."""
-    stored, _ = shipped(project, "./app.conf:/a:ro, ./conf:/c:ro")
-    stored.secrets[0].ClearField("data")  # The cluster never returns it.
-    text = editable_text(stored, (project / "compose.yaml").read_text())
-    assert text == export_stack(stored)
-    edited = load_isolated(text.replace("image: web", "image: web:2"), stored)
+    running, _ = shipped(project, "./app.conf:/a:ro, ./conf:/c:ro")
+    stored = as_stored(orch.load_stack(project / "compose.yaml", name="shop", environment={}), running)
+    text = stored.source.compose_files[0].text
+    shutil.rmtree(project)
+    edited = orch.edit_stack(stored, files={"compose.yaml": text.replace("image: web", "image: web:2")})
     assert not edited.warnings
-    assert edited.spec.kept_secrets == [stored.secrets[0].annotations.name]
-    assert edited.spec.secrets[0].annotations == stored.secrets[0].annotations
-    before, after = (spec.services[0].task.container for spec in (stored, edited.spec))
+    assert edited.spec.kept_secrets == [running.secrets[0].annotations.name]
+    assert edited.spec.secrets[0].annotations == running.secrets[0].annotations
+    before, after = (spec.services[0].task.container for spec in (running, edited.spec))
     assert (after.image, after.mounts, after.secrets) == ("web:2", before.mounts, before.secrets)
-    with pytest.raises(ComposeError, match="deploy the file with orch deploy"):
-        load_isolated("services: {web: {image: web, volumes: [./conf:/c:ro]}}", stored)
+    with pytest.raises(orch.StackFileError, match="run orch deploy"):
+        orch.edit_stack(stored, files={"compose.yaml": text.replace("./conf", "./other")})
 
 
 def test_an_archive_is_sent_in_chunks_that_a_relay_accepts(project: Path) -> None:

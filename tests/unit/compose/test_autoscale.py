@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from orch_compose.export import export_stack
 from orch_compose.syntax.report import ComposeError
 from orch_manager.admission import validation
 from orch_model.services.autoscale import cpu_basis
@@ -20,11 +19,11 @@ def web(source: str) -> ServiceSpec:
     return load(source).spec.services[0]
 
 
-def test_the_settings_survive_an_export_and_can_be_a_label() -> None:
+def test_the_settings_can_be_keys_or_a_label() -> None:
     """A tolerance of 0 is not the default."""
     stack = load(text("min: 2, max: 9, cpu: 70%, tolerance: 0%, scale_down_delay: 90s")).spec
     expected = AutoscaleConfig(min_replicas=2, max_replicas=9, cpu_share=0.7, tolerance=0, scale_down_delay_ms=90_000)
-    assert stack.services[0].autoscale == web(export_stack(stack)).autoscale == expected
+    assert stack.services[0].autoscale == expected
     label = "{orch.autoscale: 'min=2,max=9,cpu=70%,tolerance=0,scale_down_delay=90s'}"
     assert web(f"services: {{web: {{image: 'web:1', deploy: {{labels: {label}}}}}}}").autoscale == expected
 

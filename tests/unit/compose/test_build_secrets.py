@@ -2,10 +2,8 @@
 
 import pytest
 
-from orch_compose.isolated import editable_text, load_isolated
-from orch_compose.syntax.report import ComposeError
-from orch_proto.specs_pb2 import StackSpec
-from support.compose.loading import load, problems
+from orch import StackFileError, edit_stack
+from support.compose.loading import as_stored, load, problems
 
 STACK = """
 secrets: {token: {environment: TOKEN}}
@@ -39,9 +37,9 @@ def test_it_is_stored_and_required_if_a_service_uses_it(use: str) -> None:
     text = f"{STACK}  web: {{image: web, {use}}}"
     assert [secret.data for secret in load(text, env=TOKEN).spec.secrets] == [b"user:password"]
     assert "the variable TOKEN is not set" in problems(text)[0]
-    with pytest.raises(ComposeError, match="the stack has no stored secret shop_token"):
-        load_isolated(text, StackSpec(name="shop"))
-    assert load_isolated(text, load(text, env=TOKEN).spec).spec.kept_secrets == ["shop_token"]
+    with pytest.raises(StackFileError, match="shop_token has no content"):
+        edit_stack(as_stored(load(STACK, env=TOKEN)), files={"a.yml": text})
+    assert edit_stack(as_stored(load(text, env=TOKEN))).spec.kept_secrets == ["shop_token"]
 
 
 def test_profiles_decide_who_uses_it() -> None:
@@ -54,7 +52,7 @@ def test_profiles_decide_who_uses_it() -> None:
 
 
 def test_the_editor_needs_no_stored_content() -> None:
-    """It shows the deployed file, and accepts it."""
-    stored = load(STACK, env=TOKEN).spec
-    assert editable_text(stored, STACK) == STACK
-    assert load_isolated(STACK, stored).spec == stored
+    """An edit builds nothing, and the release has not stored the secret's value."""
+    stored = as_stored(load(STACK, env=TOKEN))
+    assert edit_stack(stored).spec == stored.running
+    assert TOKEN["TOKEN"] not in str(stored)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from orch_compose.export import export_stack
 from orch_model.access.permissions import allows_privilege
 from orch_model.access.privileges import all_privileges, required_by_container
 from orch_proto.specs_pb2 import Team
 from orch_proto.types_pb2 import DeviceRequest
-from support.compose.loading import container, load, service_problems
+from support.compose.loading import container, service_problems
 
 NVIDIA = "nvidia.com/gpu"
 
@@ -36,12 +35,10 @@ def reserving(entry: str) -> str:
     ],
 )
 def test_each_form_becomes_a_request(text: str, expected: DeviceRequest, privilege: str) -> None:
-    """It needs a privilege, and survives being written to a file again."""
+    """It needs a privilege."""
     spec = container(text)
     assert (list(spec.device_requests), list(spec.devices)) == ([expected], [])
     assert required_by_container(spec) == (privilege,)
-    exported = export_stack(load(f"services:\n  web:\n    image: x\n    {text}\n").spec)
-    assert list(load(exported).spec.services[0].task.container.device_requests) == [expected]
 
 
 @pytest.mark.parametrize(

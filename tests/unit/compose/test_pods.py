@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from orch_compose.export import export_stack
+from orch import edit_stack
 from orch_manager.admission import validation
 from orch_model.services.pods import sidecar_target
-from support.compose.loading import indent, load, problems
+from support.compose.loading import as_stored, indent, load, problems
 
 
 def pod(app: str = "", vpn: str = "") -> str:
@@ -19,7 +19,7 @@ def pod(app: str = "", vpn: str = "") -> str:
 
 @pytest.mark.parametrize("deploy", ["{replicas: 3}", "{mode: global}"])
 def test_a_sidecar_takes_the_mode_and_the_network_of_its_target(deploy: str) -> None:
-    """It has no network of its own, its name leads to the target, and the exported file means the same."""
+    """It has no network of its own, and its name leads to the target."""
     loaded = load(pod("depends_on: [vpn]", f"deploy: {deploy}"))
     app, vpn = loaded.spec.services
     assert (sidecar_target(app.task), app.mode, loaded.warnings) == ("shop_vpn", vpn.mode, ())
@@ -27,13 +27,13 @@ def test_a_sidecar_takes_the_mode_and_the_network_of_its_target(deploy: str) -> 
     assert not app.depends_on
     assert list(vpn.task.networks[0].aliases) == ["vpn", "app"]
     assert not list(validation.stack(loaded.spec))
-    assert load(export_stack(loaded.spec)).spec == loaded.spec
 
 
-def test_an_exported_pod_is_scaled_in_one_place() -> None:
-    """The web UI offers that file for editing."""
-    text = export_stack(load(pod("", "deploy: {replicas: 3}")).spec).replace("replicas: 3", "replicas: 4", 1)
-    assert [spec.mode.replicated.replicas for spec in load(text).spec.services] == [4, 4]
+def test_an_edit_scales_a_pod_in_one_place() -> None:
+    """The sidecar does not keep the replica count that it runs with."""
+    stored = as_stored(load(pod("", "deploy: {replicas: 3}")))
+    edited = edit_stack(stored, files={"a.yml": pod("", "deploy: {replicas: 4}")})
+    assert [spec.mode.replicated.replicas for spec in edited.spec.services] == [4, 4]
 
 
 @pytest.mark.parametrize(

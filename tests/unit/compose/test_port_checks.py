@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from orch_cli.errors import UsageError
-from orch_compose.export import export_stack
 from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
@@ -16,7 +15,7 @@ from orch_model.ingress.rules import mismatches
 from orch_proto.types_pb2 import HealthConfig, HttpCheck
 from orch_rpc.errors import InvalidArgument
 from support.cli.running import built
-from support.compose.loading import container, load, service, service_problems
+from support.compose.loading import container, service, service_problems
 
 
 def http(port: int, path: str) -> HealthConfig:
@@ -37,12 +36,9 @@ def http(port: int, path: str) -> HealthConfig:
     ],
 )
 def test_spellings(check: str, rest: str, expected: HealthConfig) -> None:
-    """Each natural spelling loads, and an exported file means the same."""
+    """Each natural spelling loads."""
     text = f"x-orch: {{healthcheck: {{{check}}}}}\n{rest}"
     assert container(text).healthcheck == expected
-    stack = load("services: {web: {image: web}}").spec
-    stack.services[0].task.container.healthcheck.CopyFrom(expected)
-    assert load(export_stack(stack)).spec.services[0].task.container.healthcheck == expected
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_compose.export import export_stack
-from orch_compose.isolated import load_isolated
+from orch import edit_stack
 from orch_compose.syntax.report import ComposeError
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_model.ingress.access_rule_syntax import parse_forward_auth, parse_range
@@ -17,7 +16,7 @@ from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.rules import invalid_route_reason
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import AccessRules, EndpointSpec, Route
-from support.compose.loading import load, service, service_problems
+from support.compose.loading import as_stored, load, service, service_problems
 
 OPTIONS = "port: 80, allow_ips: [10.0.0.0/8, fd00::/8], basic_auth: users, forward_auth: b.test/v?a=b, "
 OPTIONS += "public_paths: [/x, /y], "
@@ -41,14 +40,13 @@ def test_every_field_of_a_route_has_a_row() -> None:
     assert fields - rows == {"host", "access_rules", "certificate_id", "access_rules.basic_auth_id"}
 
 
-def test_file_line_plan_and_export_agree() -> None:
-    """The web UI can load the export without the secret's content."""
-    stack = load(STACK, files=FILES).spec
+def test_file_line_and_plan_agree() -> None:
+    """An edit can load the file without the secret's content."""
+    loaded = load(STACK, files=FILES)
+    stack = loaded.spec
     assert list(stack.services[0].endpoint.routes) == parse_routes(LINE)
     assert [change.new_value for change in route_changes(None, stack.services[0])] == ["{" + OPTIONS + "}"]
-    stack.secrets[0].ClearField("data")
-    assert load(export_stack(stack), files=FILES).spec.services == stack.services
-    assert load_isolated(export_stack(stack), stack).spec.services == stack.services
+    assert edit_stack(as_stored(loaded)).spec.services == stack.services
 
 
 @pytest.mark.parametrize(
@@ -59,7 +57,6 @@ def test_hsts_is_a_switch_or_a_duration(text: str, seconds: int | None) -> None:
     stack = load("services: {web: {image: web, x-orch: {routes: [{host: a.test, hsts: " + text + "}]}}}").spec
     expected = [Route(host="a.test", hsts_s=seconds)]
     assert list(stack.services[0].endpoint.routes) == parse_routes(f"a.test,hsts={text}") == expected
-    assert load(export_stack(stack)).spec == stack
 
 
 def test_values_get_the_normal_form_that_managers_demand() -> None:

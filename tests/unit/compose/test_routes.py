@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from orch_compose.export import export_stack
-from orch_compose.isolated import editable_text
+from orch import edit_stack
 from orch_model.ingress.one_line import parse_routes
 from orch_proto.types_pb2 import Route
-from support.compose.loading import load, problems, service, service_problems
+from support.compose.loading import as_stored, load, problems, service, service_problems
 
 
 @pytest.mark.parametrize(
@@ -89,8 +88,8 @@ def test_labels_stand_in_for_missing_keys() -> None:
     assert (one.endpoint, one.idle_after_ms, one.canary) == (other.endpoint, other.idle_after_ms, other.canary)
 
 
-def test_an_exported_stack_has_the_same_routes() -> None:
-    """Every key survives the round trip."""
+def test_an_edited_stack_has_the_same_routes() -> None:
+    """An edit does not need the content of a route's certificate."""
     text = """
 secrets: {pem: {file: pem}, shared: {external: true}}
 services:
@@ -106,17 +105,8 @@ services:
       idle_after: 15m
       canary: {traffic: 0%}
 """
-    stack = load(text, files={"pem": "x"}).spec
-    stack.secrets[0].ClearField("data")  # as the cluster returns it
-    assert load(export_stack(stack), files={"pem": ""}).spec == stack
-
-
-def test_the_web_ui_edits_the_users_file_although_the_port_came_from_the_image() -> None:
-    """An export would lose its comments."""
-    text = "services: {web: {image: web, x-orch: {routes: [a.test]}}}  # ours"
-    stored = load(text).spec
-    stored.services[0].endpoint.routes[0].port = 80
-    assert editable_text(stored, text) == text
+    loaded = load(text, files={"pem": "x"})
+    assert edit_stack(as_stored(loaded)).spec.services == loaded.spec.services
 
 
 @pytest.mark.parametrize(

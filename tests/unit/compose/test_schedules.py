@@ -7,7 +7,6 @@ from zoneinfo import ZoneInfo
 import pytest
 from cronsim import CronSim
 
-from orch_compose.export import export_stack
 from orch_model.cron import due_times
 from orch_model.services.schedules import schedule_problems
 from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
@@ -17,12 +16,12 @@ from support.compose.loading import load, problems
 FILE = "services:\n  job:\n    image: box\n    deploy: {mode: %s}\n    x-orch:\n      schedule: %s\n"
 
 
-def test_both_forms_are_read_and_written_back() -> None:
-    """A string is the cron expression, and an exported file has the same schedule."""
+def test_both_forms_are_read() -> None:
+    """A string is the cron expression."""
     assert load(FILE % ("global-job", "'0 3 * * *'")).spec.services[0].schedule == ScheduleConfig(cron="0 3 * * *")
     stack = load(FILE % ("replicated-job", "{cron: '@daily', time_zone: Asia/Tokyo, overlap: queue, timeout: 1h}")).spec
     expected = ScheduleConfig(cron="@daily", time_zone="Asia/Tokyo", overlap=OVERLAP_QUEUE, timeout_ms=3_600_000)
-    assert stack.services[0].schedule == load(export_stack(stack)).spec.services[0].schedule == expected
+    assert stack.services[0].schedule == expected
 
 
 @pytest.mark.parametrize(

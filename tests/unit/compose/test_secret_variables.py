@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from orch_compose.export import export_stack
-from orch_compose.isolated import load_isolated
+from orch import edit_stack
 from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
 from orch_proto.specs_pb2 import ServiceSpec
 from support.cli.running import built
-from support.compose.loading import load, problems
+from support.compose.loading import as_stored, load, problems
 
 STACK = "secrets: {key: {file: key}}\nservices:\n  web:\n    image: web\n    %s\n"
 USE = "x-orch: {secret_environment: {KEY: key}}"
@@ -38,12 +37,10 @@ def test_a_wrong_value_is_refused_with_its_line(setting: str, data: str, reason:
     assert "hunter2" not in problem
 
 
-def test_variables_survive_an_export_and_an_update_by_docker() -> None:
+def test_variables_survive_an_edit_and_an_update_by_docker() -> None:
     """Docker's client cannot see them, so it cannot drop them."""
-    stack = load(STACK % USE, files={"key": "x"}).spec
-    stack.secrets[0].ClearField("data")  # as in a stored release
-    assert load(export_stack(stack), files={"key": "x"}).spec.services == stack.services
-    assert load_isolated(export_stack(stack), stack).spec.kept_secrets == ["shop_key"]
+    stack = edit_stack(as_stored(load(STACK % USE, files={"key": "x"}))).spec
+    assert stack.kept_secrets == ["shop_key"]
     document = service_spec_document(stack.services[0])
     document["TaskTemplate"]["ContainerSpec"]["Env"] = ["A=1"]
     updated, _ = read_service_spec(Document(document), stack.services[0])

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_compose.export import export_stack
 from orch_compose.kubernetes.manifests import translate
 from orch_manager.admission import validation
 from orch_model.labels import NAMESPACE_LABEL
@@ -77,15 +76,6 @@ def test_kubernetes_gets_distinct_names_without_dots() -> None:
     assert names[:2] == ["db-main", "web-api"]
     assert names[2].startswith("web-api-")
     assert "services.db.main: the name db.main does not reach it: use db-main" in manifests.notes
-
-
-def test_an_exported_file_keeps_the_names() -> None:
-    """Its keys are not nested at their dots."""
-    stack = load(
-        "services: {web.api: {image: a, depends_on: [db.main]}, db.main: {image: b},"
-        " side.car: {image: c, network_mode: 'service:web.api'}}"
-    ).spec
-    assert load(export_stack(stack)).spec.services == stack.services
 
 
 def test_the_status_finds_a_dependency_by_its_name() -> None:

@@ -7,7 +7,6 @@ import json
 import pytest
 
 from orch_cli.errors import UsageError
-from orch_compose.export import export_stack
 from orch_compose.kubernetes.manifests import translate
 from orch_compose.loader import LoadedStack
 from orch_docker.documents import Document, InvalidDocumentError
@@ -67,7 +66,7 @@ def sent_by_docker(file: ServiceSpec, labels: dict[str, str], stored: ServiceSpe
 
 @each_setting
 def test_a_key_a_label_and_a_flag_give_the_same_spec(setting: Setting) -> None:
-    """So the managers check all three alike. An export and a plan have the setting too."""
+    """So the managers check all three alike. A plan has the setting too."""
     value, text = example(setting)
     plain = stack(setting, {}, {}).spec.services[0]
     loaded = stack(setting, {setting.name: value}, {})
@@ -81,7 +80,6 @@ def test_a_key_a_label_and_a_flag_give_the_same_spec(setting: Setting) -> None:
     ):
         del labelled.annotations.labels[setting.label]
         assert labelled == expected
-    assert load(export_stack(loaded.spec)).spec.services[0] == expected
     key = "userns_mode" if setting.name == "userns" else f"x-orch.{setting.name}"
     assert {change.path.startswith(key) for change in field_changes(plain, expected)} == {True}
     assert translate(loaded) != translate(stack(setting, {}, {})), "Kubernetes gets it, or a note says that it does not"
@@ -127,16 +125,3 @@ def test_a_label_is_checked_like_its_key() -> None:
     assert "a.yml:4: services.web.deploy.labels" in service_problems("deploy: {labels: {orch.schedule: '@daily'}}")[0]
     assert "conflict" in service_problems("userns: true\ndeploy: {labels: {orch.userns: false}}")[0]
     assert privileges.required_by_container(built("-l orch.userns=false web").task.container) == ("host-userns",)
-
-
-@each_setting
-def test_an_export_does_not_wake_a_label_that_had_no_effect(setting: Setting) -> None:
-    """A team member can store any label through the API, and an admin may deploy the export as another stack."""
-    text = example(setting)[1]
-    plain = stack(setting, {}, {}).spec
-    for planted in (text, "=,="):
-        stored = stack(setting, {}, {}).spec
-        stored.services[0].annotations.labels[setting.label] = planted
-        assert load(export_stack(stored)).spec.services == plain.services
-    effective = stack(setting, {}, {setting.label: text}).spec
-    assert load(export_stack(effective)).spec.services == effective.services

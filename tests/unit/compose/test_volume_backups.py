@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from orch_compose.export import export_stack
 from orch_manager.stacks.changes import field_changes
 from orch_proto.backups_pb2 import BackupPolicy
 from support.compose.loading import load, problems, service_problems
@@ -27,11 +26,10 @@ def file(volume: str) -> str:
     ],
 )
 def test_each_spelling_sets_only_the_policy(name: str, volume: str, policy: BackupPolicy) -> None:
-    """The services stay the same, so nothing restarts, and an export keeps the policy."""
+    """The services stay the same, so nothing restarts."""
     spec = load(file(f"{name}, {volume}")).spec
     assert [each.backup for each in spec.volumes] == [policy]
     assert spec.services == load(file(name)).spec.services
-    assert load(export_stack(spec)).spec == spec
 
 
 @pytest.mark.parametrize("volume", ["", "x-orch: {backup: off}", "labels: {orch.backup: 'off'}"])
