@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import json
 import shlex
 from collections.abc import Iterator
 from contextlib import aclosing
@@ -13,7 +12,16 @@ from typing import Any
 
 import pytest
 
-from orch import FailedPrecondition, LocalSockets, NotFound, PermissionDenied, Principal, StackFileError, UserRole
+from orch import (
+    AlreadyExists,
+    FailedPrecondition,
+    LocalSockets,
+    NotFound,
+    PermissionDenied,
+    Principal,
+    StackFileError,
+    UserRole,
+)
 from orch_cli.dispatch import Invocation, dispatch
 from orch_gateway.web.actions import Changed
 from orch_gateway.web.calls import Call
@@ -54,14 +62,17 @@ def preview(cluster: Playground, action: str, name: str, user: Principal = ADMIN
     arguments |= {"action": action, "name": name}
     plan = ask(cluster, "preview", user, **arguments)
     assert isinstance(dispatch(shlex.split(plan["command"])[1:]), Invocation)
-    return plan | {"act": lambda **more: ask(cluster, "act", user, **arguments, seen=plan["seen"], **more)}
+    confirmation = {"seen": plan["seen"], "terms": plan["terms"]}
+    return plan | {"act": lambda **more: ask(cluster, "act", user, **arguments, **confirmation, **more)}
 
 
-def assert_round_trip(cluster: Playground, name: str = "kiosk") -> str:
-    file = ask(cluster, "stack-file", name=name)
-    plan = preview(cluster, "deploy", name, text=file["text"], opened=file["opened"])
-    assert (plan["changes"], plan["placements"], plan["risks"]) == ([], [], []), file["text"]
-    return str(file["text"])
+def unchanged_files(cluster: Playground) -> dict[str, str]:
+    """Returns the files that the editor shows for the stack kiosk, and checks that deploying them changes nothing."""
+    source = ask(cluster, "stack-file", name="kiosk")
+    files = {file["path"]: file["text"] for file in source["files"]}
+    plan = preview(cluster, "deploy", "kiosk", files=files, opened=source["opened"])
+    assert (plan["changes"], plan["placements"], plan["risks"]) == ([], [], [])
+    return files
 
 
 @pytest.fixture
@@ -126,7 +137,7 @@ def test_plans_need_the_rights_of_the_action(cluster: Playground) -> None:
     node = cluster.nodes[1].hostname
     for action, name in (("scale", "blog_web"), ("restart", "blog_web"), ("drain", node), ("deploy", "blog")):
         with pytest.raises((PermissionDenied, NotFound)):
-            preview(cluster, action, name, EVE, text=WEB)
+            preview(cluster, action, name, EVE, files={"compose.yaml": WEB})
     with pytest.raises((PermissionDenied, NotFound)):
         ask(cluster, "stack-file", EVE, name="blog")
     with pytest.raises(PermissionDenied):
@@ -150,9 +161,9 @@ def test_a_drain_names_the_tasks_and_the_data(cluster: Playground) -> None:
         preview(cluster, "activate", node)["act"]()
 
 
-def test_the_editor_round_trips(cluster: Playground) -> None:
+def test_the_editor_changes_only_what_was_edited(cluster: Playground) -> None:
     cluster.deploy("kiosk", WEB)
-    assert assert_round_trip(cluster) == WEB
+    assert list(unchanged_files(cluster).values()) == [WEB]
     extra = "    env_file: env\n    secrets: [key]\n    configs: [page]\n    labels: {a: $$b$PATH}\n"
     extra += "    volumes: [./env:/env:ro]\n  built: {build: ., init: true}\n"
     path = Path(cluster.file(WEB + extra + "secrets: {key: {file: key}}\nconfigs: {page: {file: env}}"))
@@ -160,46 +171,64 @@ def test_the_editor_round_trips(cluster: Playground) -> None:
         path.with_name(name).write_text(text)
     override = cluster.file("services: {web: {user: '5'}}")
     cluster.orch("deploy", "--grant", "--stack", "kiosk", str(path), override)
-    text = assert_round_trip(cluster)
-    seen = ask(cluster, "stack-file", READER, name="kiosk")
-    assert "hunter2" not in str(seen)
-    assert json.dumps(seen["source"]) in cluster.orch("stack", "inspect", "kiosk").stdout
+    files = unchanged_files(cluster)
+    assert list(files.values()) == [path.read_text(), Path(override).read_text(), "A=b"]
+    assert [file["text"] for file in ask(cluster, "stack-file", READER, name="kiosk")["files"]] == [*files.values()][:2]
     opened = ask(cluster, "stack-file", name="kiosk")["opened"]
-    edit = preview(cluster, "deploy", "kiosk", text=text.replace("A: b", "A: c"), opened=opened)
+    edit = preview(cluster, "deploy", "kiosk", files={"env": "A=c"}, opened=opened)
     shipped, *declared = sorted(edit["kept"])
     assert (shipped.rpartition("-")[0], declared) == ("kiosk_env", ["kiosk_key", "kiosk_page"])
     assert [change["name"] for change in edit["changes"]] == ["kiosk_web"]
     edit["act"]()
-    assert "ada deployed release 3" in preview(cluster, "deploy", "kiosk", text=text, opened=opened)["risks"][0]
+    assert "ada deployed release 3" in preview(cluster, "deploy", "kiosk", files=files, opened=opened)["risks"][0]
     cluster.orch("stack", "wait", "kiosk", ok=False)
     assert cluster.orch("exec", "kiosk_web", "cat", "/run/secrets/key", "/env").stdout == "hunter2A=b"
     for command in (("service", "scale", "kiosk_web=2"), ("stack", "rollback", "kiosk", "--to", "2")):
         cluster.orch(*command)
-        assert_round_trip(cluster)
-    kept, pruned = (preview(cluster, "deploy", "kiosk", text=WEB, prune=prune) for prune in (False, True))
+        unchanged_files(cluster)
+    smaller = {"files": {path.name: WEB}, "opened": opened}
+    kept, pruned = (preview(cluster, "deploy", "kiosk", **smaller, prune=prune) for prune in (False, True))
     assert "kiosk_built is not in the file and keeps running" in kept["warnings"][0]
     assert ("remove", "kiosk_built") in [(change["change"], change["name"]) for change in pruned["changes"]]
 
 
-def test_a_stack_from_docker_round_trips(cluster: Playground) -> None:
+def test_a_variable_is_no_reason_to_warn_the_editor_but_losing_one_is_a_risk(cluster: Playground) -> None:
+    """A file's edit does not replace a variable that was set since. The stack has only variables at first."""
+    cluster.orch("env", "set", "kiosk", "V=1")
+    opened = ask(cluster, "stack-file", name="kiosk")["opened"]
+    preview(cluster, "change-variables", "kiosk", variables={"V": "2"})["act"]()
+    first = preview(cluster, "deploy", "kiosk", files={"compose.yaml": WEB.replace('"1"', "$V")}, opened=opened)
+    assert not first["risks"]
+    first["act"]()
+    assert cluster.services()["kiosk_web"].spec.task.container.env == ["V=2"]
+    removal = preview(cluster, "change-variables", "kiosk", removed=["V"])
+    assert removal["command"] == "orch env rm kiosk V"
+    with pytest.raises(Changed, match="the variable V is not set"):
+        removal["act"]()
+
+
+def test_a_stack_from_docker_is_read_only(cluster: Playground) -> None:
     path = Path(cluster.file(DOCKER_STACK))
     path.with_name("content").write_text("one")
     DockerCli(cluster)("stack", "deploy", "-c", str(path), "both")
     cluster.wait_running("both_web", 1)
-    text, opened = assert_round_trip(cluster, "both"), ask(cluster, "stack-file", name="both")["opened"]
-    (change,) = preview(cluster, "deploy", "both", text=text.replace("front\n", "x\n", 1), opened=opened)["changes"]
-    assert change["fields"] == [["labels.tier", "front", "x"]]
+    for route in ("stack-file", "stack-variables"):
+        assert "docker stack deploy" in ask(cluster, route, name="both")["readOnly"]["advice"]
+    with pytest.raises(FailedPrecondition, match="no stored stack file"):
+        preview(cluster, "change-variables", "both", variables={"A": "1"})
 
 
 def test_a_new_stack_asks_for_its_grants_and_reads_no_file(cluster: Playground) -> None:
-    with pytest.raises(StackFileError, match=r"kiosk\.yml:8: .*web UI"):
-        preview(cluster, "deploy", "kiosk", text=WEB + "    env_file: /etc/passwd")
-    plan = preview(cluster, "deploy", "kiosk", text=WEB + "    privileged: true")
+    with pytest.raises(StackFileError, match=r"compose\.yaml:8: .*orch deploy"):
+        preview(cluster, "deploy", "kiosk", files={"compose.yaml": WEB + "    env_file: /etc/passwd"})
+    plan = preview(cluster, "deploy", "kiosk", files={"compose.yaml": WEB + "    privileged: true"})
     assert plan["command"].endswith(" --grant")
     with pytest.raises(Changed, match="take over a node"):
         plan["act"]()
     plan["act"](accepted=plan["risks"])
     cluster.wait_running("kiosk_web", 3)
+    with pytest.raises(AlreadyExists, match="a stack with this name exists"):
+        preview(cluster, "deploy", "kiosk", files={"compose.yaml": WEB})
 
 
 @pytest.mark.usefixtures("team")

@@ -42,7 +42,7 @@ secrets:
 SECRET = "content-of-the-secret"
 ACTIONS = re.compile(
     "Scale|Restart|Roll back|Pause|Resume|Remove|Shell|Drain|Promote|Demote|Activate|[Dd]eploy|plan"
-    "|^Stop|^Start|Restore|Run now"
+    "|^Stop|^Start|Restore|Run now|^Change|^Set |^Add"
 )
 #: Makes calls, and returns what arrives. Some never end, so a call is also over when nothing more is to be expected.
 MAKE_CALL = """async ([name, args, isEndless]) => {
@@ -90,7 +90,8 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         for name in stacks
         for action in ("rollback-stack", "remove-stack", "stop-stack", "start-stack")
     ]
-    changes += [{"action": "deploy", "name": stack, "text": "services: {web: {image: 'test:1'}}"}]
+    changes += [{"action": "deploy", "name": stack, "files": {}, "opened": "1:0"}]
+    changes += [{"action": "change-variables", "name": name, "variables": {"A": "1"}} for name in stacks]
     changes += [
         {"action": action, "name": "node-1"}
         for action in ("drain", "pause-node", "activate", "promote", "demote", "remove-node")
@@ -102,6 +103,9 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         "preview": changes,
         "shell": [{"task": name, "rows": 24, "columns": 80} for name in (*tasks, *services)],
         "stack-file": [{"name": name} for name in stacks],
+        "stack-variables": [{"name": name} for name in stacks],
+        "service-variables": [{"id": name} for name in services],
+        "service-variable": [{"id": name, "name": "KEY"} for name in services],
         "stack-changes": [{"name": name, "release": 2} for name in stacks],
         "logs": [{"tail": 9, "stack": stack}, *({"tail": 9, "targets": [name]} for name in (*services, *tasks))],
         "events": [{}, {"stack": stack}, {"service": services[0]}, {"node": "node-1"}],
@@ -132,7 +136,8 @@ def specs(playground: Playground) -> list[object]:
 
 def visit_everything(tab: Tab, stack: str) -> Iterator[str]:
     """Shows each view of a stack and of the cluster, and yields its path."""
-    own = [f"stacks/{stack}{part}" for part in ("", "/file", "/history")] + [f"services/{stack}_web", f"logs/{stack}"]
+    own = [f"stacks/{stack}{part}" for part in ("", "/file", "/variables", "/history")]
+    own += [f"services/{stack}_web", f"logs/{stack}"]
     for path in ("", "stacks", *own, "nodes", "nodes/node-1", "volumes", "logs", "events", "deploy"):
         tab.go(path)
         tab.wait_until_loaded()

@@ -84,7 +84,7 @@ def test_a_file_is_written_edited_and_deployed(sign_in: SignIn, clean: Playgroun
     tab.role("link", "Edit and deploy").click()
     file = tab.role("textbox", "Stack file")
     expect(file).to_have_value(IDLE)
-    for mistake, explanation in (("coppy: x", "coppy"), ("env_file: /etc/os-release", "env_file")):
+    for mistake, explanation in (("coppy: x", "coppy"), ("env_file: /etc/os-release", "run orch deploy")):
         file.fill(f"{IDLE}    {mistake}\n")
         tab.role("button", "Show the plan").click()
         expect(tab.role("dialog").get_by_role("alert")).to_contain_text(explanation)

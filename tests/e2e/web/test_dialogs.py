@@ -84,7 +84,7 @@ def test_a_file_is_edited_deployed_and_rolled_back(shop: Playground, sign_in: Si
     assert not tab.accessibility_violations()
     for text, answer in (
         (file.input_value(), "Nothing changes"),
-        (SHOP + "    env_file: /etc/passwd\n    label_file: x", "shop.yml:7"),
+        (SHOP + "    env_file: /etc/passwd\n    label_file: x", ".yml:7"),
         (SHOP.replace("replicas: 2", "replicas: 3") + "    privileged: true", "take over a node"),
     ):
         if tab.role("dialog").count():

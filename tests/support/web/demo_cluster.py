@@ -48,6 +48,7 @@ def populate(playground: Playground) -> None:
     add_user(playground, "nina", "--team=new")  # who has no stack yet
     playground.orch("node", "update", "--label-add", "disk=ssd", "node-4")
     playground.orch("node", "update", "--label-add", "rack=b", f"node-{LOST}")
+    playground.orch("env", "set", "shop", "LOG_LEVEL=info", "OLD_FEATURE=on", env=environment(playground, "dave"))
     for user, stack in (
         ("dave", "proxy"),
         ("dave", "monitor"),

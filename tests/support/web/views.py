@@ -64,6 +64,25 @@ def _plan(old: str, new: str) -> Callable[[Tab], None]:
     return steps
 
 
+def _change_variables(tab: Tab) -> None:
+    tab.role("button", "Change LOG_LEVEL").click()
+    tab.role("textbox", "New value of LOG_LEVEL").fill("debug")
+    tab.role("button", "Remove OLD_FEATURE").click()
+    tab.role("button", "Add a variable").click()
+    tab.role("textbox", "Name of the new variable").fill("SIGNING_KEY")
+    tab.role("textbox", "New value of SIGNING_KEY").fill("first line\nsecond line\n")
+
+
+def _plan_variables(tab: Tab) -> None:
+    _change_variables(tab)
+    _dialog("Show the plan")(tab)
+
+
+def _show_value(tab: Tab) -> None:
+    tab.role("button", "Show the value of CACHE_HOST").click()
+    expect(tab.role("region", "Environment")).to_contain_text("cache")
+
+
 def _scale(tab: Tab) -> None:
     _dialog("Scale")(tab)
     tab.role("spinbutton", "Replicas").fill("8")
@@ -85,9 +104,14 @@ VIEWS: Final = (
     View("stack-paused", "stacks/billing"),
     View("stack-file", "stacks/billing/file"),
     View("stack-file-reader", "stacks/billing/file", user="rita"),
+    View("stack-file-withheld", "stacks/shop/file", user="rita"),
+    View("stack-variables", "stacks/shop/variables", _change_variables),
+    View("stack-variables-failed", "stacks/billing/variables"),
+    View("stack-variables-reader", "stacks/shop/variables", user="rita"),
     View("stack-history", "stacks/billing/history"),
     View("stack-new", "deploy"),
     View("service", "services/shop_api"),
+    View("service-variables", "services/shop_api", _show_value),
     View("service-global", "services/monitor_exporter"),
     View("service-paused", "services/billing_worker"),
     View("service-memory", "services/shop_cart"),
@@ -117,8 +141,10 @@ VIEWS: Final = (
     View("dialog-shell", "services/shop_db", _dialog("Shell")),
     View("dialog-terminal", "services/shop_db", _shell),
     View("dialog-plan", "stacks/shop/file", _plan("shop-web:2.15.0", "shop-web:2.14.3")),
+    View("dialog-variables", "stacks/shop/variables", _plan_variables),
     View("error-plan", "stacks/shop/file", _plan("replicas", "replica")),
     *(View(f"empty-{path or 'overview'}", path, user="nina") for path in ("", "stacks", "volumes", "logs", "events")),
+    View("empty-variables", "stacks/proxy/variables"),
     View("empty-search", steps=_search("nothing")),
     View("loading-overview", connection="connecting"),
     *(
@@ -126,6 +152,7 @@ VIEWS: Final = (
         for name, path in (
             ("service", "services/shop_api"),
             ("file", "stacks/shop/file"),
+            ("variables", "stacks/shop/variables"),
             ("volumes", "volumes"),
             ("logs", "logs/shop"),
             ("events", "events"),

@@ -38,6 +38,7 @@ const ACTIONS = {
     note: "Remove it only if it is gone for good. Its host would have to join as a new node.",
   },
   deploy: { ask: "Deploy", verb: "Deploy", ifEmpty: "Nothing changes." },
+  "change-variables": { ask: "Change the variables of", verb: "Deploy", ifEmpty: "Nothing changes." },
   drain: { ask: "Drain", verb: "Drain", note: "It gets no new tasks until it is activated.", role: "admin" },
   "pause-node": { ask: "Pause", verb: "Pause", note: "It keeps its tasks, but gets no new ones.", role: "admin" },
   activate: { ask: "Activate", verb: "Activate", note: "It accepts tasks again. Running tasks stay.", role: "admin" },

@@ -4,21 +4,28 @@ import { link } from "./format.js";
 import { Empty, Failure, Loading } from "./parts.js";
 import { Changes } from "./plan.js";
 import { useCall } from "./socket.js";
-import { hasRole, isLive, named, servicesOf, sorted, stacks, user } from "./state.js";
+import { ReadOnlyNote, ServingNote, useSource } from "./source.js";
+import { hasRole, isLive, named, sorted, stacks, user } from "./state.js";
 import { html, signal, useState } from "./vendor/preact.js";
 
-const EXAMPLE = 'services:\n  web:\n    image: nginx:alpine\n    ports: ["8080:80"]\n';
+const EXAMPLE = {
+  path: "compose.yaml", text: 'services:\n  web:\n    image: nginx:alpine\n    ports: ["8080:80"]\n', isCompose: true,
+};
 
 /**
- * The undeployed edits, as `{text, opened, newName}` by `USER/STACK`. They are kept in sessionStorage, so they survive
- * navigation, a reload and a new sign-in.
+ * The undeployed edits, as `{texts, envTexts, opened, newName}` by `USER/STACK`, with the edited files' texts by path.
+ * They are kept in sessionStorage, so they survive navigation, a reload and a new sign-in. That excludes `envTexts`,
+ * because env files hold passwords.
  */
-const drafts = signal(JSON.parse(sessionStorage.getItem("drafts")) ?? {});
+const drafts = signal(JSON.parse(sessionStorage.getItem("file-drafts")) ?? {});
 const draftOf = (name) => drafts.value[`${user.value?.name}/${name}`];
 
 function setDraft(name, draft) {
   drafts.value = { ...drafts.value, [`${user.value.name}/${name}`]: draft };
-  sessionStorage.setItem("drafts", JSON.stringify(drafts.value));
+  const stored = Object.entries(drafts.value)
+    .filter(([, each]) => each && (Object.keys(each.texts).length || each.newName))
+    .map(([key, each]) => [key, { ...each, envTexts: {} }]);
+  sessionStorage.setItem("file-drafts", JSON.stringify(Object.fromEntries(stored)));
 }
 
 addEventListener("beforeunload", (event) => {
@@ -35,25 +42,48 @@ function Text({ text, label, onInput }) {
   </div>`;
 }
 
-function Editor({ name, file }) {
+/** Shows a stack's files, with the `edited` texts by path. Env files are collapsed, because they hold values. */
+function Files({ files, edited = {}, onInput }) {
+  return files.map((file, index) => {
+    const isEdited = Object.hasOwn(edited, file.path);
+    return html`<details key=${file.path} open=${file.isCompose}>
+      <summary><code>${file.path}</code>${isEdited && " (edited)"}</summary>
+      <${Text} text=${isEdited ? edited[file.path] : file.text} label=${index ? file.path : "Stack file"}
+        onInput=${onInput && ((text) => onInput(file, text))} />
+    </details>`;
+  });
+}
+
+function Editor({ name, source }) {
   const [prune, setPrune] = useState(false);
   const draft = draftOf(name);
-  const { text, opened, newName = user.value.team ?? "" } = draft ?? file;
-  const edit = (edited) => setDraft(name, name && edited === file.text ? null : { text: edited, opened, newName });
-  const setNewName = (typed) => setDraft(name, { text, opened, newName: typed });
+  const state = draft ?? { texts: {}, envTexts: {}, opened: source.opened };
+  const { opened, newName = user.value.team ?? "" } = state;
+  const edited = { ...state.texts, ...state.envTexts };
+  // A stack that has only variables so far has no file either.
+  const hasFile = source.files.length > 0;
+  function edit(file, text) {
+    const group = file.isCompose ? "texts" : "envTexts";
+    const next = { ...state, [group]: { ...state[group], [file.path]: text } };
+    if (text === file.text) delete next[group][file.path];
+    const isUnchanged = name && !Object.keys({ ...next.texts, ...next.envTexts }).length;
+    setDraft(name, isUnchanged ? null : next);
+  }
+  const setNewName = (typed) => setDraft(name, { ...state, newName: typed });
   function onDone() {
     setDraft(name, null);
     location.hash = link("stacks", name || newName);
   }
   function plan(event) {
     event.preventDefault();
-    openAction({ action: "deploy", name: name || newName, text, opened, prune, onDone });
+    const files = hasFile ? edited : { [EXAMPLE.path]: EXAMPLE.text, ...edited };
+    openAction({ action: "deploy", name: name || newName, files, opened, prune, onDone });
   }
   return html`<form onsubmit=${plan}>
     ${!name && html`<label class="check">
       Name <input required autocapitalize="off" value=${newName} oninput=${(event) => setNewName(event.target.value)} />
     </label>`}
-    <${Text} text=${text} label="Stack file" onInput=${edit} />
+    <${Files} files=${hasFile ? source.files : [EXAMPLE]} edited=${edited} onInput=${edit} />
     ${name && html`<label class="check">
       <input type="checkbox" checked=${prune} onchange=${(event) => setPrune(event.target.checked)} />
       <span>Remove what is no longer in the file (<code>--prune</code>)</span>
@@ -66,24 +96,26 @@ function Editor({ name, file }) {
   </form>`;
 }
 
-/** Shows a stack's file in an editor, or read-only without the deploy role. An empty `name` starts a new stack. */
+/** Shows a stack's files in an editor, or read-only if the user cannot change them. An empty `name` starts a stack. */
 export function StackFile({ name }) {
-  const counts = servicesOf(name).map((service) => [service.desired, service.update]).join();
-  const release = named(stacks, name)?.releases[0]?.number;
-  const { data, error } = useCall("stack-file", name ? { name } : null, [release, counts]);
-  const file = name ? data : { text: EXAMPLE, source: EXAMPLE, opened: "" };
-  if (!file) return error ? html`<${Failure} error=${error} />` : html`<${Loading} what="the file" />`;
-  const isExported = file.text !== file.source;
+  const { data, error } = useSource("stack-file", name);
+  const source = name ? data : { files: [], opened: "" };
+  if (!source) return error ? html`<${Failure} error=${error} />` : html`<${Loading} what="the file" />`;
+  function content() {
+    if (hasRole("deploy") && !source.readOnly) return html`<${Editor} key=${name} name=${name} source=${source} />`;
+    if (source.files.length) return html`<${Files} files=${source.files} />`;
+    if (source.isWithheld) {
+      return html`<${Empty}>
+        Readers cannot see this stack's files, because it has stored variables or its files may contain a password.
+      <//>`;
+    }
+    return !source.readOnly && html`<${Empty}>This stack has no stored file.<//>`;
+  }
   return html`<div class="file">
     ${error && html`<${Failure} error=${error} />`}
-    ${isExported && html`<p class="dim">
-      orch wrote this file from what runs now${file.source && ", which the deployed file alone does not describe"}.
-    </p>`}
-    ${hasRole("deploy") ? html`<${Editor} key=${name} name=${name} file=${file} />`
-      : html`<${Text} text=${file.text} label="Stack file" />`}
-    ${isExported && file.source && html`<details>
-      <summary>The file as it was deployed</summary><${Text} text=${file.source} label="The deployed file" />
-    </details>`}
+    ${source.readOnly && html`<${ReadOnlyNote} reason=${source.readOnly} />`}
+    ${source.files.length > 0 && html`<${ServingNote} source=${source} what="files" />`}
+    ${content()}
   </div>`;
 }
 

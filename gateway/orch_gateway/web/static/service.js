@@ -3,6 +3,7 @@ import { ActionButtons } from "./actions.js";
 import { RecentEvents } from "./events.js";
 import { Explanation } from "./explain.js";
 import { bytes, cores, duration, link, plural, sentence } from "./format.js";
+import { onDemand } from "./on-demand.js";
 import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, ShowAll, Table } from "./parts.js";
 import { ProblemCards } from "./problems.js";
 import { useReleases } from "./releases.js";
@@ -14,6 +15,8 @@ import {
 } from "./state.js";
 import { UsageChart, useTaskUsage } from "./usage.js";
 import { html, useState } from "./vendor/preact.js";
+
+const ServiceVariables = onDemand(() => import("./variables.js"), "ServiceVariables");
 
 const SHOWN_TASKS = 20;
 const SHOWN_ENDED = 8;
@@ -73,6 +76,7 @@ export function Service({ name }) {
     <${Routes} services=${[service]} id=${service.id} />
     <${Figures} service=${service} />
     <${EndedTasks} service=${service} />
+    ${service.mode !== "container" && html`<${ServiceVariables} key=${service.id} service=${service} />`}
     <${RecentEvents} service=${service.name} />`;
 }
 

@@ -16,6 +16,7 @@ import { html } from "./vendor/preact.js";
 
 const StackFile = onDemand(() => import("./editor.js"), "StackFile");
 const StackChanges = onDemand(() => import("./editor.js"), "StackChanges");
+const StackVariables = onDemand(() => import("./variables.js"), "StackVariables");
 
 const SHOWN_MARKS = 30;
 const STACK_COLUMNS = [["release", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
@@ -73,7 +74,12 @@ export function Stack({ name, tab = "" }) {
   const stack = named(stacks, name);
   if (!stack) return html`<${Missing} kind="stack" name=${name} />`;
   const [current] = stack.releases;
-  const tabs = { "": ["Services", StackServices], file: ["File", StackFile], history: ["History", History] };
+  const tabs = {
+    "": ["Services", StackServices],
+    file: ["File", StackFile],
+    variables: ["Variables", StackVariables],
+    history: ["History", History],
+  };
   const [, Tab] = Object.hasOwn(tabs, tab) ? tabs[tab] : tabs[""];
   const linkTo = (key) => (key ? link("stacks", name, key) : link("stacks", name));
   const tabLink = ([key, [text]]) =>

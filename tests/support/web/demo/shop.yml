@@ -14,6 +14,8 @@ services:
     environment:
       DATABASE_HOST: db
       CACHE_HOST: cache
+      LOG_LEVEL: ${LOG_LEVEL:-warn}
+      WORKERS: ${WORKERS:-4}
     deploy:
       replicas: 5
       resources:
