@@ -205,8 +205,8 @@ async def _plan_edit(call: Call, target: Target, loaded: LoadedStack, *, prune: 
         if_release=target.release,
         confirm=lambda grants: all(grant in plan.grants for grant in grants),
     )
-    # If the latest release fails after the preview, the edit starts from the files and variables of an earlier one.
     assert loaded.edit is not None
+    # If the latest release fails after the preview, the edit would start from an earlier one, which needs a new plan.
     return Proposal([], plan, run, risks, terms=[loaded.edit.release])
 
 

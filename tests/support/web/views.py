@@ -81,6 +81,7 @@ def _plan_variables(tab: Tab) -> None:
 def _show_value(tab: Tab) -> None:
     tab.role("button", "Show the value of CACHE_HOST").click()
     expect(tab.role("region", "Environment")).to_contain_text("cache")
+    tab.page.evaluate("scrollTo(0, 0)")  # Otherwise the top bar covers half of a link, which axe-core reports.
 
 
 def _scale(tab: Tab) -> None:
