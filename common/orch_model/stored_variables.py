@@ -18,6 +18,8 @@ VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 HIDDEN: Final = "(hidden)"
 #: Shorter values, such as ``1`` or ``true``, occur in too many unrelated places to be searched for.
 _SHORTEST_SEARCHED: Final = 6
+#: The printable characters that quoting changes.
+_ESCAPED: Final = re.compile(r"""["'\\]""")
 #: The variables that the loader sets to the stack's name.
 _PREDEFINED: Final = frozenset(("COMPOSE_PROJECT_NAME", "STACK"))
 
@@ -83,8 +85,15 @@ def contains_value(text: str, value: str) -> bool:
 
 def hide_values(text: str, values: Iterable[str]) -> str:
     """Returns a text with `HIDDEN` in place of each of the values, also where it is quoted as in JSON or Python."""
-    for value in sorted(values, key=len, reverse=True):  # A value may contain a shorter one.
-        for spelling in (value, json.dumps(value, ensure_ascii=False)[1:-1], repr(value)[1:-1]):
+    fitting = (value for value in values if len(value) <= len(text))
+    for value in sorted(fitting, key=len, reverse=True):  # A value may contain a shorter one.
+        for spelling in _spellings(value):
             if contains_value(text, spelling):
                 text = text.replace(spelling, HIDDEN)
     return text
+
+
+def _spellings(value: str) -> tuple[str, ...]:
+    if value.isprintable() and not _ESCAPED.search(value):
+        return (value,)
+    return value, json.dumps(value, ensure_ascii=False)[1:-1], repr(value)[1:-1], value.replace("\n", "\\n")

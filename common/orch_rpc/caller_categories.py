@@ -66,6 +66,11 @@ def is_admin(caller: Caller) -> bool:
     return bool(category_of(caller) & Callers.ADMINS)
 
 
+def is_reader(caller: Caller) -> bool:
+    """Returns whether the caller may at most look at stacks, and so can neither deploy them nor enter their tasks."""
+    return not category_of(caller) & Callers.TEAM_MEMBERS
+
+
 @dataclass(frozen=True, slots=True)
 class Variants:
     """Says who may send each kind of request, for a gRPC method that carries several kinds.

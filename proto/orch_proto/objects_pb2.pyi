@@ -2304,6 +2304,7 @@ class Task(_message.Message):
     IS_PROVISIONAL_FIELD_NUMBER: _builtins.int
     FINISHES_REQUESTS_FIELD_NUMBER: _builtins.int
     BTRFS_VOLUMES_FIELD_NUMBER: _builtins.int
+    HAS_STORED_VARIABLES_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     PORT_WAIT_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
@@ -2356,6 +2357,10 @@ class Task(_message.Message):
     """
     finishes_requests: _builtins.bool
     """Whether the stopping task may still be answering requests to its service's routes. Set only in assignments."""
+    has_stored_variables: _builtins.bool
+    """The Stack.has_stored_variables of the task's stack, which the node needs when it answers readers. Set only in
+    assignments.
+    """
     stop_first_reason: _builtins.str
     """Why the slot's old task was stopped before this one ran, although the service asks for start-first."""
     target_task_id: _builtins.str
@@ -2450,6 +2455,7 @@ class Task(_message.Message):
         is_provisional: _builtins.bool = ...,
         finishes_requests: _builtins.bool = ...,
         btrfs_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        has_stored_variables: _builtins.bool = ...,
         stop_first_reason: _builtins.str = ...,
         port_wait: Global___PortWait | None = ...,
         move: Global___TaskMove | None = ...,
@@ -2461,7 +2467,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "port_wait", b"port_wait", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "anonymous_volumes", b"anonymous_volumes", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "graceful_replacement_since_unix_ms", b"graceful_replacement_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "keeps_anonymous_volumes", b"keeps_anonymous_volumes", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "port_wait", b"port_wait", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "anonymous_volumes", b"anonymous_volumes", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "graceful_replacement_since_unix_ms", b"graceful_replacement_since_unix_ms", "has_stored_variables", b"has_stored_variables", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "keeps_anonymous_volumes", b"keeps_anonymous_volumes", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "port_wait", b"port_wait", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

@@ -19,12 +19,15 @@ from orch_model.access.teams import TeamsByName
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
 from orch_model.resource_pressure import hide_consumers
 from orch_model.services.modes import is_standalone
+from orch_model.services.reader_view import hide_environment_and_commands
+from orch_model.stored_variables import HIDDEN
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Network, Node, Object, Task
 from orch_rpc.authorization import current_call
+from orch_rpc.caller_categories import is_reader
 from orch_rpc.errors import Denial, InvalidArgument, NotFound, Unavailable
 
 LocalObject = Node | Network | Task
@@ -126,16 +129,28 @@ class LocalView:
 def public_object(item: LocalObject) -> Object:
     """Returns a copy of an object, wrapped in an `Object` message, that is safe to show to the current caller.
 
-    Volume passwords are redacted, as are the names of other teams' consumers in a node's resource pressure.
+    Volume passwords are redacted, as are the names of other teams' consumers in a node's resource pressure. Readers
+    get nothing that may contain a stack's stored variables.
     """
     wrapper = Object()
     getattr(wrapper, type(item).__name__.lower()).CopyFrom(item)
     for mount in wrapper.task.spec.container.mounts:
         redact(mount.volume.driver.options)
+    if wrapper.task.has_stored_variables and is_reader(current_call().caller):
+        _hide_from_readers(wrapper.task)
     hide_consumers(wrapper.node, current_call().caller.may_see)
     if wrapper.HasField("node"):
         wrapper.node.ClearField("network_problems")  # they name the services of all teams
     return wrapper
+
+
+def _hide_from_readers(task: Task) -> None:
+    hide_environment_and_commands(task.spec.container)
+    # These texts may quote a command. Only managers know the stored values, so a node hides the whole text.
+    status = task.status
+    for part, name in ((status, "error"), (status, "output"), (status.health, "last_output")):
+        if getattr(part, name):
+            setattr(part, name, HIDDEN)
 
 
 def _names_of(item: LocalObject) -> Names:

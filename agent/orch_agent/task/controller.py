@@ -163,7 +163,8 @@ class TaskController:
         if task.desired_state < self.task.desired_state:
             return  # The desired state never moves backwards.
         starts_keeping = task.keeps_anonymous_volumes and not self.task.keeps_anonymous_volumes
-        if task.team != self.task.team or starts_keeping:
+        changes_access = task.team != self.task.team or task.has_stored_variables != self.task.has_stored_variables
+        if changes_access or starts_keeping:
             with FaultBoundary(task.id):
                 self._settings.save(task)
         self._settings.task = task

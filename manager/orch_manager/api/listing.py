@@ -11,13 +11,16 @@ from typing import Final
 from orch_manager.authorization.ownership import visible_matches
 from orch_manager.state.census import NO_TASKS, Census
 from orch_manager.state.queries import Predicate, candidates, kind_of, redacted
+from orch_manager.state.stored_values import hide_from_readers, may_have_stored_values
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.control_pb2 import ListRequest, ListResponse
-from orch_proto.objects_pb2 import Object
+from orch_proto.objects_pb2 import Object, Stack
 from orch_rpc.authorization import current_call
 from orch_rpc.batching import by_size
+from orch_rpc.caller_categories import is_reader
 from orch_rpc.errors import InvalidArgument, ResourceExhausted
 
 _TIME_DIGITS: Final = 19
@@ -28,7 +31,7 @@ _OPEN_LISTS: Final = 8
 #: A random prefix for the list revisions that this process hands out. A Raft index alone would be ambiguous, because
 #: indexes repeat after a restore and in another cluster.
 _EPOCH: Final = secrets.token_hex(8)
-_REVISION: Final = re.compile(_EPOCH + r":([0-9]{1,19})")
+_REVISION: Final = re.compile(r"([^:]+):([0-9]{1,19})")
 
 
 class Lister:
@@ -53,7 +56,7 @@ class Lister:
         store = self._store
         response = ListResponse(index=self._store.index)
         if request.HasField("changed_since"):
-            response.revision = f"{_EPOCH}:{store.index}"
+            response.revision = f"{_epoch(store)}:{store.index}"
             if response.revision == request.changed_since:
                 return response
         kind = kind_of(request.kind)
@@ -71,7 +74,7 @@ class Lister:
         # Filter later pages again, because their request may differ from the one that the cached order was built for.
         items = (item for item in rest if item is not None and (not after or matches(item)))
         limit_bytes = defaults.LIST_PAGE_BYTES if request.paged else defaults.RESPONSE_BYTES
-        views = ((item, view_of(item, brief=request.brief)) for item in items)
+        views = ((item, view_of(store, item, brief=request.brief)) for item in items)
         page = next(by_size(views, lambda pair: pair[1].ByteSize(), limit_bytes), [])
         response.objects.extend(view for _, view in page)
         if not page:
@@ -100,7 +103,9 @@ class Lister:
         """
         store = self._store
         revision = _REVISION.fullmatch(request.changed_since)
-        since = int(revision[1]) if revision else -1
+        if revision and not into.revision.startswith(f"{revision[1]}:"):  # It is from another epoch.
+            revision = None
+        since = int(revision[2]) if revision else -1
         # Team members get no delta. It would reveal the IDs of other owners' objects, and would miss a network that has
         # become visible by being shared.
         changes = None if current_call().caller.team else store.changes_since(since)
@@ -117,12 +122,26 @@ class Lister:
         return [item for item in items if item.meta.version_index > since] if revision else items
 
 
-def view_of(item: StoreObject, *, brief: bool) -> Object:
-    """Returns an object as the API shows it, with its secrets redacted.
+def _epoch(reader: StoreReader) -> str:
+    """Returns the prefix of the current caller's list revisions.
+
+    A reader's prefix changes when a stack gets its first stored variable. The reader's cache is then replaced, because
+    it has values that are now hidden, in objects that may not have changed.
+    """
+    if not is_reader(current_call().caller):
+        return _EPOCH
+    hidden = frozenset(stack.id for stack in reader.all(Stack) if stack.has_stored_variables)
+    return f"{_EPOCH}{hash(hidden):x}"
+
+
+def view_of(reader: StoreReader, item: StoreObject, *, brief: bool) -> Object:
+    """Returns an object as the API shows it to the current caller, with its secrets redacted.
 
     With `brief`, the bulky fields of tasks and configs are also omitted; see `ListRequest.brief`.
     """
     view = redacted(item)
+    if is_reader(current_call().caller) and may_have_stored_values(reader, item):
+        hide_from_readers(view)
     if not brief or not (view.HasField("task") or view.HasField("config")):
         return view
     if view.HasField("config"):

@@ -14,7 +14,7 @@ from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.cluster_status import cluster_status
 from orch_manager.api.issuer_settings import list_zones, remove_zone, set_external_account, set_zone
-from orch_manager.api.listing import Lister
+from orch_manager.api.listing import Lister, view_of
 from orch_manager.api.logins import list_logins, remove_login, set_login
 from orch_manager.api.node_calls import call_nodes
 from orch_manager.api.notification_receivers import ReceiverApi
@@ -58,7 +58,7 @@ from orch_proto.objects_pb2 import Cluster, Operation, Service, Task
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
-from orch_rpc.caller_categories import Callers, category_of
+from orch_rpc.caller_categories import is_reader
 from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import Denial, Unavailable
 
@@ -157,7 +157,7 @@ class ControlService(ControlServicer):
         """Returns what a deploy would change."""
         del context
         request.author = current_author()
-        return await self.stacks.plan(request, read_only=_is_reader())
+        return await self.stacks.plan(request, read_only=is_reader(current_call().caller))
 
     async def GetStackSource(
         self, request: control.GetStackSourceRequest, context: _Context
@@ -167,7 +167,7 @@ class ControlService(ControlServicer):
 
         def read() -> control.GetStackSourceResponse:
             check_again(self._store, request)
-            return read_source(self._store, request, is_reader=_is_reader())
+            return read_source(self._store, request, is_reader=is_reader(current_call().caller))
 
         return await in_thread(self._store, read)
 
@@ -213,7 +213,7 @@ class ControlService(ControlServicer):
         # search if the object is another team's.
         is_exact = kind is Cluster or self._store.get(kind, request.reference) is not None
         item = find() if is_exact and not current_call().caller.team else await in_thread(self._store, find)
-        return control.GetResponse(object=redacted(item))
+        return control.GetResponse(object=view_of(self._store, item, brief=False))
 
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
         """Lists the objects of one kind."""
@@ -597,8 +597,3 @@ class ControlService(ControlServicer):
 def is_stale(context: _Context) -> bool:
     """Returns whether the client accepts this manager's local state, which may be out of date."""
     return STALE_METADATA[0] in tuple(context.invocation_metadata() or ())
-
-
-def _is_reader() -> bool:
-    """Returns whether the current caller may look at stacks, but not deploy them."""
-    return not category_of(current_call().caller) & Callers.TEAM_MEMBERS

@@ -11,13 +11,16 @@ from typing import Final
 from orch_manager.api.listing import view_of
 from orch_manager.authorization.ownership import is_visible, visible_matches
 from orch_manager.state.queries import candidates, kind_of
-from orch_manager.store.changes import Action
+from orch_manager.store.changes import Action, Event
 from orch_manager.store.request_threads import in_thread
 from orch_manager.store.schema import API_KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_proto.control_pb2 import WatchAction, WatchEvent, WatchRequest
+from orch_proto.objects_pb2 import Config, Service, Stack, Task
+from orch_rpc.authorization import current_call
 from orch_rpc.batching import by_size
+from orch_rpc.caller_categories import is_reader
 from orch_rpc.errors import Unavailable
 
 #: The size of a batch is about a hundred tasks, which block the event loop for a few milliseconds.
@@ -49,14 +52,16 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
         return index, items
 
     def messages(action: WatchAction.ValueType, items: Iterable[tuple[int, StoreObject]]) -> Iterator[WatchEvent]:
-        views = ((index, view_of(item, brief=request.brief)) for index, item in items)
+        views = ((index, view_of(store, item, brief=request.brief)) for index, item in items)
         if request.batched:
             for batch in by_size(views, lambda pair: pair[1].ByteSize(), _BATCH_BYTES):
                 yield WatchEvent(action=action, objects=[view for _, view in batch], index=batch[-1][0])
         else:
             yield from (WatchEvent(action=action, object=view, index=index) for index, view in views)
 
-    with store.watch(*kinds) as events:
+    hides_values = is_reader(current_call().caller)
+    watched = {*kinds, Stack} if hides_values else kinds
+    with store.watch(*watched) as events:
         start, selected = await in_thread(store, snapshot)
         for message in messages(WatchAction.WATCH_ACTION_SNAPSHOT, ((start, item) for item in selected)):
             yield message
@@ -69,9 +74,12 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
                     raise Unavailable(
                         "the watch was interrupted", "the changes were not read fast enough", "start a new watch"
                     )
+                if hides_values and event.index > start:
+                    hidden = filter(matches, _newly_hidden(store, kinds, event))
+                    changes += [(WatchAction.WATCH_ACTION_UPDATED, (event.index, item)) for item in hidden]
                 # Also match the old version, because the object's stack may have been deleted.
                 versions = [item for item in (event.new, event.old) if item is not None]
-                if event.index <= start or not any(map(matches, versions)):
+                if event.index <= start or event.kind not in kinds or not any(map(matches, versions)):
                     continue
                 if is_visible(store, versions[0]):
                     changes.append((_ACTIONS[event.action], (event.index, versions[0])))
@@ -82,3 +90,15 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
                     yield message
             await asyncio.sleep(0)
     raise Unavailable("the watch was interrupted", "the manager is stopping", "start a new watch")
+
+
+def _newly_hidden(store: Store, kinds: Sequence[Kind], event: Event) -> Iterator[StoreObject]:
+    """Yields the objects that look different to a reader because an event gives their stack its first stored variable.
+
+    The objects that have changed with the event or after it are left out, because they have events of their own.
+    """
+    old, new = event.old, event.new
+    if isinstance(old, Stack) and isinstance(new, Stack) and new.has_stored_variables and not old.has_stored_variables:
+        for kind in kinds:
+            if kind in (Service, Task, Config):
+                yield from (item for item in store.find(kind, stack_id=new.id) if item.meta.version_index < event.index)

@@ -36,6 +36,7 @@ from orch_proto.objects_pb2 import (
     Node,
     Secret,
     Service,
+    Stack,
     Task,
     VolumeCopy,
 )
@@ -45,7 +46,7 @@ from orch_support.cancellation import TaskGroup
 
 #: How many assignment sets with tasks are built in one iteration of the event loop.
 _SETS_PER_ITERATION: Final = 8
-_WATCHED: Final = (Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login, VolumeCopy)
+_WATCHED: Final = (Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login, VolumeCopy, Stack)
 
 
 class Distributor:
@@ -159,6 +160,8 @@ class Distributor:
                     self._end_drain_if_removed(task)
         elif event.kind is Cluster:
             self.feed.cluster_changed()
+        elif event.kind is Stack:
+            self._stack_changed(old, new)
         elif event.kind is VolumeCopy:
             self._copy_changed(new)
         elif event.kind is Node:
@@ -169,14 +172,26 @@ class Distributor:
                 own.assignments.node_changed()
                 self._concerned.add(event.object_id)
         else:
-            item = new or old
-            if isinstance(item, Network):
-                self.feed.network_changed(item)
-            key = (event.kind, event.object_id)
-            node_ids = self.feed.audiences.of([key])
-            for session in filter(None, map(self.sessions.get, node_ids)):
-                session.assignments.object_changed(key)
-            self._concerned |= node_ids
+            self._assigned_object_changed(event)
+
+    def _assigned_object_changed(self, event: Event) -> None:
+        """Sends a changed network, secret, config, certificate or login to the nodes that need it."""
+        item = event.new or event.old
+        if isinstance(item, Network):
+            self.feed.network_changed(item)
+        key = (event.kind, event.object_id)
+        node_ids = self.feed.audiences.of([key])
+        for session in filter(None, map(self.sessions.get, node_ids)):
+            session.assignments.object_changed(key)
+        self._concerned |= node_ids
+
+    def _stack_changed(self, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Sends a stack's tasks again when it gets its first stored variable, so that their nodes hide the values."""
+        if isinstance(old, Stack) and isinstance(new, Stack) and old.has_stored_variables != new.has_stored_variables:
+            for task in self.store.find(Task, stack_id=new.id):
+                if (session := self.sessions.get(task.node_id)) is not None:
+                    session.assignments.task_changed(task.id)
+                    self._concerned.add(task.node_id)
 
     def _copy_changed(self, copy: StoreObject | None) -> None:
         """Republishes the endpoints of a node's tasks when one of its volumes has failed over to another node."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.state import job_starts, task_states
+from orch_manager.state.stored_values import hide_values_in_status
 from orch_manager.state.volumes import anonymous
 from orch_manager.state.volumes.copies import has_started, has_unavailable_volume, local_volumes, record_starts
 from orch_manager.store.schema import copy_of
@@ -127,12 +128,13 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
 def _with_status(transaction: Transaction, old: Task, reported: TaskStatus) -> Task:
     """Returns a copy of a task with the status that its node has reported, after sanitising that status.
 
-    Texts are truncated, timestamps are clamped, and the output of an ended task is moved to the transaction for its
-    event.
+    Stored variables are hidden, texts are truncated, timestamps are clamped, and the output of an ended task is moved
+    to the transaction for its event.
     """
     task = copy_of(old)
     status, before = task.status, old.status
     status.CopyFrom(reported)
+    hide_values_in_status(transaction, task)
     _shorten_status(task)
     if not before.anonymous_paths:  # Only the first report counts, so that a node cannot fill the store with volumes.
         anonymous.note_reported(task)

@@ -23,6 +23,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services import effects
 from orch_model.services.update_defaults import as_written
+from orch_model.stored_variables import HIDDEN
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.options_pb2 import EFFECT_REPLACES
 from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, ServiceSpec, TaskSpec
@@ -56,12 +57,7 @@ _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
     "DeviceRequest": (lambda item: f"[{item.kind or 'gpu'}]", ("kind",)),
     "DeviceMapping": (lambda item: f"[{item.container_path}]", ("container_path",)),
 }
-_HIDDEN: Final = "(hidden)"
 _PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")
-#: The most characters of a value that a plan shows, and how many of them precede the first difference.
-_LONGEST_VALUE: Final = 100
-_CONTEXT: Final = 30
-_LONGEST_ROUTE: Final = 250
 
 
 class _Difference(NamedTuple):
@@ -88,7 +84,7 @@ def _replacing_parts(old: Message, new: Message) -> tuple[str, ...]:
 def field_changes(old: Message, new: Message, names: Mapping[str, str] = MappingProxyType({})) -> list[FieldChange]:
     """Returns the settings that differ between two specs, under their keys in a stack file.
 
-    Long values are shortened, and values that often contain passwords are hidden.
+    Values that often contain passwords are hidden. Pass the result through `PlanValues` before a client gets it.
 
     Args:
         old: the spec before the change.
@@ -99,12 +95,9 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
         old, new = as_written(old), as_written(new)
     changes = []
     replacing = _replacing_parts(old, new)
-    for difference in _differences("", "", old, new, names):
-        # A route has many options, so it gets more room to keep its access rules from being cut off.
-        longest = _LONGEST_ROUTE if difference.key.startswith("x-orch.routes") else _LONGEST_VALUE
-        before, after = _shortened(difference.before, difference.after, longest)
-        restarts = f"{difference.path}.".startswith(replacing)
-        changes.append(FieldChange(path=difference.key, old_value=before, new_value=after, restarts_tasks=restarts))
+    for path, key, before, after in _differences("", "", old, new, names):
+        restarts = f"{path}.".startswith(replacing)
+        changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts))
     # The pod's revision has no key in a stack file, so nothing else would explain why these tasks are replaced.
     if "task.pod_revision." in replacing and not any(change.restarts_tasks for change in changes):
         changes.append(
@@ -121,22 +114,6 @@ def route_changes(old: ServiceSpec | None, new: ServiceSpec | None) -> list[Fiel
     """
     before, after = (EndpointSpec(routes=spec.endpoint.routes if spec else ()) for spec in (old, new))
     return field_changes(before, after)
-
-
-def _shortened(before: str, after: str, longest: int) -> list[str]:
-    """Returns `before` and `after`, each cut to `longest` characters around the point where they first differ."""
-    values = [before, after]
-    if max(len(before), len(after)) > longest:
-        start = _common_length(before, after) - _CONTEXT
-        values = [f"…{text[start:]}" if start > 0 else text for text in values]
-    return [text if len(text) <= longest else f"{text[:longest]}…" for text in values]
-
-
-def _common_length(before: str, after: str) -> int:
-    for index, (old, new) in enumerate(zip(before, after, strict=False)):
-        if old != new:
-            return index
-    return min(len(before), len(after))
 
 
 def _differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, str]) -> Iterator[_Difference]:
@@ -218,8 +195,8 @@ def _pair_value(path: str, name: str, pairs: dict[str, str]) -> str:
     if name not in pairs:
         return ""
     is_driver_option = path.endswith(("driver_options", "driver.options")) and name not in ("type", "device")
-    if is_driver_option or path.endswith(".env"):  # These values often contain passwords.
-        return _HIDDEN
+    if is_driver_option or f".{path}".endswith(".env"):  # These values often contain passwords.
+        return HIDDEN
     return pairs[name] or '""'
 
 
@@ -278,7 +255,7 @@ def _value(message: Any, field: Any) -> str:
     if not _is_set(message, field):
         return ""
     if isinstance(value, bytes):
-        return _HIDDEN
+        return HIDDEN
     shown = spelled(field, value)
     return str(shown).lower() if isinstance(shown, bool) else str(shown).replace("\n", "\\n")
 

@@ -102,7 +102,9 @@ class StackMembership:
             if any(map(is_declared, transaction.find(Service, stack_id=stack.id))):
                 raise FailedPrecondition(what, f"stack {name} is being removed", "wait until it is gone: orch stack ls")
             # The stack starts afresh. It keeps its ID, so that the tasks that are still stopping keep their stack.
-            transaction.update(Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations, team=team))
+            fresh = Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations, team=team)
+            fresh.has_stored_variables = stack.has_stored_variables  # Those tasks have the values.
+            transaction.update(fresh)
             for login in transaction.find(Login, owner_id=stack.id):
                 transaction.delete(Login, login.id)
         return stack.id

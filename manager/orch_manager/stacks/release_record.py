@@ -7,6 +7,7 @@ from typing import Final
 from orch_manager.stacks import pruning, sources
 from orch_manager.stacks.history import push_release
 from orch_manager.stacks.parts import Deployment
+from orch_manager.stacks.plan_values import PlanValues
 from orch_manager.stacks.snapshots import snapshot
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import copy_of
@@ -133,7 +134,7 @@ def write_stack(
         release.atomic.fallback_release = result.last_successful_release
         release.atomic.deadline_unix_ms = now_ms + request.atomic_timeout_ms
     if restored is not None and edited.current.atomic.HasField("failure"):
-        edited.current.atomic.warnings.extend(result.warnings[:_STORED_WARNINGS])
+        edited.current.atomic.warnings.extend(map(PlanValues([stack]).hide, result.warnings[:_STORED_WARNINGS]))
     push_release(reader, edited, release)
     result.updates.append(edited)
 

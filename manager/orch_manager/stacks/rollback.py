@@ -14,6 +14,7 @@ from orch_manager.releases.stack_releases import (
 )
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.kept_secrets import as_restored
+from orch_manager.stacks.plan_values import PlanValues
 from orch_manager.stacks.snapshots import content_ids, snapshot
 from orch_manager.stacks.sources import serving_release, variable_changes
 from orch_manager.store.schema import SCHEMA
@@ -70,6 +71,7 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
     kinds: tuple[Any, ...] = (Network, Secret, Config, Volume, Service)
     changes = [change for kind in kinds for change in _changes(kind, old, new)]
     changes += variable_changes(request.name, old.source.stored_variables, new.source.stored_variables)
+    PlanValues([stack]).prepare_changes(changes)
     return DiffStackResponse(from_release=old.number, to_release=new.number, changes=changes)
 
 

@@ -30,8 +30,9 @@ from orch_manager.stacks.directory_volumes import place_directory_volumes
 from orch_manager.stacks.dry_run import DryRun
 from orch_manager.stacks.image_volumes import images_to_read, read_image_volumes
 from orch_manager.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
-from orch_manager.stacks.masking import masked
+from orch_manager.stacks.masking import check_reader_may_plan, masked
 from orch_manager.stacks.parts import Deployment
+from orch_manager.stacks.plan_values import PlanValues
 from orch_manager.stacks.platform_lookup import PlatformLookup
 from orch_manager.stacks.port_probes import check_host_ports, check_proxy_ports, ports_to_try
 from orch_manager.stacks.rollback import release_to_restore
@@ -109,6 +110,13 @@ class StackApi:
         Raises:
             OrchError: the stack is invalid or could not be written.
         """
+        values = PlanValues.of_request(self._store, request)
+        with values.hidden_in_errors():
+            response = await self._apply(request)
+        await in_thread(self._store, partial(values.prepare, response))
+        return response
+
+    async def _apply(self, request: ApplyStackRequest) -> ApplyStackResponse:
         what = f"cannot {'roll back' if request.HasField('rollback') else 'deploy'} stack {request.spec.name}"
         request, restored = await self._with_restored_spec(request, what)
         facts = await self._prepare(request, what, restored)
@@ -159,15 +167,19 @@ class StackApi:
             read_only: the caller may not deploy, so the plan must reveal nothing that a reader cannot see.
 
         Raises:
+            PermissionDenied: `read_only` is set, and the stack has stored variables.
             OrchError: in the same cases as `apply`.
         """
         what = f"cannot plan stack {request.spec.name}"
-        request, restored = await self._with_restored_spec(request, what)
-        facts = await self._prepare(request, what, restored, unbuilt=request.images_to_build, read_only=read_only)
-        facts.volumes = {each.image: each.paths for each in request.volumes_to_build} | dict(facts.volumes)
-        with translate_errors(what):
-            await self._store.read_barrier()
-        return await in_thread(self._store, lambda: self._plan(request, facts, restored, read_only=read_only))
+        if read_only:
+            check_reader_may_plan(self._store, request.spec.name)
+        with PlanValues.of_request(self._store, request).hidden_in_errors():
+            request, restored = await self._with_restored_spec(request, what)
+            facts = await self._prepare(request, what, restored, unbuilt=request.images_to_build, read_only=read_only)
+            facts.volumes = {each.image: each.paths for each in request.volumes_to_build} | dict(facts.volumes)
+            with translate_errors(what):
+                await self._store.read_barrier()
+            return await in_thread(self._store, lambda: self._plan(request, facts, restored, read_only=read_only))
 
     def _plan(
         self, request: ApplyStackRequest, facts: ResolvedImages, restored: StackRelease | None, *, read_only: bool
@@ -179,7 +191,7 @@ class StackApi:
         written = [*deployment.creates, *deployment.updates]
         services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]
         now_ms = self._clock.unix_ms()
-        return PlanStackResponse(
+        plan = PlanStackResponse(
             changes=deployment.changes,
             placements=DryRun(state, written, services, now_ms).plans(),
             directory_volumes=place_directory_volumes(state, written, services, now_ms),
@@ -187,6 +199,8 @@ class StackApi:
             grants=deployment.grants,
             restored_release=restored.number if restored else 0,
         )
+        PlanValues.of_request(self._store, request).prepare(plan)
+        return plan
 
     async def set_stopped(self, request: SetStackStoppedRequest) -> SetStackStoppedResponse:
         """Stops or starts services of a stack. Raises NotFound if the stack or a service does not exist."""

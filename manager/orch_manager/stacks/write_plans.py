@@ -7,6 +7,7 @@ from collections.abc import Callable
 from orch_manager.admission.privileges import describe_grants
 from orch_manager.stacks.changes import field_changes
 from orch_manager.stacks.dry_run import DryRun
+from orch_manager.stacks.plan_values import PlanValues
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.request_threads import in_thread
@@ -15,7 +16,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.services.modes import is_global
 from orch_proto.control_pb2 import CHANGE_KIND_UPDATE, PlanStackResponse
-from orch_proto.objects_pb2 import Network, Node, Service, Task
+from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
@@ -47,6 +48,9 @@ async def plan_write(store: Store, write: Callable[[Transaction], list[str]], no
                 service_ids |= _affected_services(store, old_node, new_node)
         existing = sorted(service_id for service_id in service_ids if store.get(Service, service_id))
         plan.placements.extend(DryRun(after, [], existing, now_ms).plans())
+        services = filter(None, (store.get(Service, service_id) for service_id in existing))
+        stacks = (store.get(Stack, stack_id) for stack_id in {service.stack_id for service in services})
+        PlanValues(filter(None, stacks)).prepare(plan)
         return plan
 
     return await in_thread(store, simulate)

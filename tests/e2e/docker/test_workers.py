@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import subprocess
 import time
@@ -22,7 +21,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_TASK
 from orch_rpc.callers import UserRole, act_as
 from support.cluster.playground_driver import Playground, unique_subnet, wait_for
 from support.cluster.shared_playgrounds import build_test_image, running_playground
-from support.docker.clients import ApiClient, DockerCli
+from support.docker.clients import ApiClient, DockerCli, task_socket
 
 pytestmark = pytest.mark.long
 
@@ -124,18 +123,9 @@ def _audit_log(pair: Playground, method: str) -> str:
 def test_denial_on_a_task_socket_is_audited(pair: Playground) -> None:
     """A request that a worker's gateway denies appears in the cluster's audit log."""
     (task,) = pair.running("shop_proxy")
-    client = ApiClient(_task_socket(task.id))
+    client = ApiClient(task_socket(task.id))
     assert client.request("DELETE", "/volumes/precious").status == 403
     wait_for(lambda: "DELETE /volumes/precious" in _audit_log(pair, "Node/Request"), "the worker's report")
-
-
-def _task_socket(task_id: str) -> Path:
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # the process has exited
-            path = process / "root/dev/orch/docker.sock"
-            if task_id in (process / "mountinfo").read_text() and path.exists():
-                return path
-    raise AssertionError(f"task {task_id} has no socket")
 
 
 def test_worker_may_log_in_for_a_base_image(pair: Playground, tmp_path: Path) -> None:

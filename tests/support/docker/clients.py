@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import os
@@ -117,6 +118,16 @@ class ApiClient:
         response = self.request("GET", path, None, None, **query)
         assert response.status == 200, response
         return response.json()
+
+
+def task_socket(task_id: str) -> Path:
+    """Returns the path on the host of the Docker socket that a running task has mounted."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # the process has exited
+            path = process / "root/dev/orch/docker.sock"
+            if task_id in (process / "mountinfo").read_text() and path.exists():
+                return path
+    raise AssertionError(f"task {task_id} has no socket")
 
 
 def host_program(path: Path) -> dict[str, object]:

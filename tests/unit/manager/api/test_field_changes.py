@@ -9,7 +9,9 @@ import pytest
 from orch_compose.attributes.service import SERVICE
 from orch_compose.attributes.top import CONFIG, NETWORK, VOLUME
 from orch_manager.stacks.changes import field_changes
+from orch_manager.stacks.plan_values import PlanValues
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
+from orch_proto.control_pb2 import ObjectChange
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, ServiceSpec, VolumeSpec
 from support.compose.loading import load
 from support.request_fields import field_paths, is_map
@@ -130,7 +132,9 @@ def test_ids_are_not_shown() -> None:
 def test_a_long_value_keeps_the_part_that_differs() -> None:
     """What both values share is cut off first."""
     old, new = (service(f"command: [{LONG}{word}{LONG}]") for word in ("one", "two"))
-    (change,) = field_changes(old, new)
+    entry = ObjectChange(fields=field_changes(old, new))
+    PlanValues([]).prepare_changes([entry])
+    (change,) = entry.fields
     assert "xone" in change.old_value
     assert "xtwo" in change.new_value
     assert len(change.new_value) < 120
