@@ -141,7 +141,7 @@ def view_of(reader: StoreReader, item: StoreObject, *, brief: bool) -> Object:
     """
     view = redacted(item)
     if is_reader(current_call().caller) and may_have_stored_values(reader, item):
-        hide_from_readers(view)
+        hide_from_readers(reader, view)
     if not brief or not (view.HasField("task") or view.HasField("config")):
         return view
     if view.HasField("config"):

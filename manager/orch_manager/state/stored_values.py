@@ -31,10 +31,12 @@ def may_have_stored_values(reader: StoreReader, item: StoreObject) -> bool:
     return stack is None or stack.has_stored_variables
 
 
-def hide_from_readers(view: Object) -> None:
+def hide_from_readers(reader: StoreReader, view: Object) -> None:
     """Hides the environment values, the commands and a config's content in a client's copy of an object, in place."""
     for container in _containers(view):
         hide_environment_and_commands(container)
+    if view.HasField("task"):  # Its status may be older than the stored variable.
+        hide_values_in_status(reader, view.task)
     if view.HasField("config"):
         view.config.spec.ClearField("data")
         view.config.ClearField("content_digest")

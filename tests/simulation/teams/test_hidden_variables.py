@@ -210,7 +210,9 @@ async def test_first_variable_hides_what_already_runs(cluster: TeamCluster) -> N
     """Storing the value that a stack already has restarts nothing, yet nodes, watches and caches all learn of it."""
     value = f"{MARKER}-one"
     await _change(cluster, _deploy_request(value, is_stored=False))
-    task = cluster.task("shop_web")
+    _fail_quoting(cluster, value)
+    await asyncio.sleep(60)
+    (task,) = cluster.store.find(Task, desired_state=task_states.RUNNING)
     (agent,) = cluster.agents
     assert not agent._local[task.id].task.has_stored_variables
     listing = control.ListRequest(kind=types.OBJECT_KIND_TASK, changed_since="")
@@ -224,9 +226,12 @@ async def test_first_variable_hides_what_already_runs(cluster: TeamCluster) -> N
     await _change(cluster, _deploy_request(value))
     watching.cancel()
 
-    assert cluster.task("shop_web") == task
+    assert cluster.store.get(Task, task.id) == task
     assert agent._local[task.id].task.has_stored_variables
     listing.changed_since = cached.revision
-    (listed,) = (await cluster.call(READER, "List", listing)).objects
-    for shown in (listed, watched[-1].object):
+    listed = (await cluster.call(READER, "List", listing)).objects
+    updated = [event.object for event in watched if event.action == control.WATCH_ACTION_UPDATED]
+    assert len(listed) == len(updated) == 2
+    for shown in (*listed, *updated):
+        assert MARKER not in str(shown)
         assert list(shown.task.spec.container.env) == ["MODE=(hidden)", "TOKEN=(hidden)"]
