@@ -145,8 +145,8 @@ def edit_stack(
 ) -> LoadedStack:
     """Loads a stack from its stored source with a change, for `Stacks.plan` and `Stacks.deploy`. It needs no checkout.
 
-    Unless the change affects them, services keep the images, replica counts, access rules, secrets, configs and shipped
-    files that they have now. Nothing is built.
+    Services whose definitions do not change stay as they are. The others keep the images, replica counts, access rules,
+    secrets, configs and shipped files that they have now, unless the change is to those. Nothing is built.
 
     Args:
         source: the result of `Stacks.source`. If the stack does not exist yet, a deploy of the result creates it.

@@ -10,7 +10,7 @@ import errno
 from collections.abc import Collection, Iterator, Mapping
 
 from orch_compose.inputs import project_path
-from orch_compose.kept_settings import keep_running_settings
+from orch_compose.kept_settings import keep_running_settings, unaffected_services
 from orch_compose.loaded_stack import LoadedStack
 from orch_compose.loader import LoadOptions, SourceFile, load_stack
 from orch_compose.sources import DOTENV
@@ -46,11 +46,17 @@ def load_edited(
         raise ComposeError(problems)
     before, after = _load(name, old), _load(name, new)
     warnings = [warning for warning in after.warnings if _is_news(warning, before)]
-    warnings += keep_running_settings(before, after, stored.running)
+    unaffected = unaffected_services(before.spec, after.spec)
+    warnings += [each for each in keep_running_settings(before, after, stored.running) if each.path not in unaffected]
     warnings += _variable_warnings(name, old, after.source, variables)
     if before.builds != after.builds:
         warnings.append(Problem(None, "build", "the change builds no image", "", "to build, run orch deploy"))
-    edit = StackEdit(release=stored.release, current_release=stored.current_release, changes_files=bool(files))
+    edit = StackEdit(
+        release=stored.release,
+        current_release=stored.current_release,
+        changes_files=bool(files),
+        unaffected_services=unaffected,
+    )
     return after._replace(builds=(), relative_mounts=(), warnings=tuple(warnings), edit=edit)
 
 
@@ -106,8 +112,7 @@ def _with_advice(problem: Problem, stack: str) -> Problem:
     if problem.cause == Cause.UNREADABLE_FILE:
         return problem._replace(hint="to add a file, run orch deploy")
     if problem.cause == Cause.UNSET_VARIABLE:
-        advice = f"store it with `orch env set {stack}`, or give it a default in the file"
-        return problem._replace(hint=f"{advice}; `orch env rm` also takes a value from its environment")
+        return problem._replace(hint=f"store it as a variable of stack {stack}, or give it a default in the file")
     return problem
 
 

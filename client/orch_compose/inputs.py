@@ -1,6 +1,7 @@
 """Records which files and variables the loader reads, so that a release can store them. See decision 125.
 
-Only what a stack refers to is recorded. The rest of the client's environment and of its ``.env`` never leaves it.
+Only what a stack refers to is recorded. The rest of the client's environment and of the project's ``.env`` stays on the
+client. Other env files, such as those of services and of included projects, are recorded whole.
 """
 
 from __future__ import annotations

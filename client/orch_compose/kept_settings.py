@@ -1,6 +1,7 @@
 """Makes an edited stack keep what runs now, wherever the stack file cannot provide it or the edit has not changed it.
 
-The leader does the rest: it keeps the images' digests, and the content of the secrets and configs. See decision 125.
+The leader does the rest: it leaves the unaffected services alone, and keeps the images' digests and the content of the
+secrets and configs. See decision 125.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from typing import Final
 
 from orch_compose.loaded_stack import LoadedStack, RelativeMount
 from orch_compose.syntax.report import Problem, Report
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.labels import DIRECTORY_LABEL, IMAGE_LABEL
 from orch_model.services.effects import copy_field, field_value
+from orch_model.services.secret_variables import secret_references
 from orch_model.services.update_defaults import as_written
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_IMAGE
@@ -20,6 +23,22 @@ from orch_proto.types_pb2 import MOUNT_TYPE_IMAGE
 #: The settings that also come from elsewhere than the file: from scaling, from a build, and from ``--monitor``.
 _KEPT_FIELDS: Final = ("mode", "task.container.pull_policy", "update.monitor_ms", "rollback.monitor_ms")
 _USE_THE_COMMAND: Final = "run orch deploy in the project's directory"
+
+
+def unaffected_services(before: StackSpec, after: StackSpec) -> list[str]:
+    """Returns the names of the services that an edit changes neither directly, nor through a secret or config."""
+    changed = {each.annotations.name for each in after.secrets if each not in before.secrets}
+    changed |= {each.annotations.name for each in after.configs if each not in before.configs}
+    old_services = {service.annotations.name: service for service in before.services}
+    names = []
+    for service in after.services:
+        container = service.task.container
+        used = {use.secret_name for use in secret_references(container)}
+        used |= {use.name for use in route_secrets(service.endpoint.routes)}
+        used |= {use.config_name for use in container.configs}
+        if service == old_services.get(service.annotations.name) and used.isdisjoint(changed):
+            names.append(service.annotations.name)
+    return names
 
 
 def keep_running_settings(before: LoadedStack, after: LoadedStack, running: StackSpec) -> list[Problem]:

@@ -186,12 +186,13 @@ def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
     """Loads a stack's Compose files, and returns the specs to deploy with the images to build.
 
     Later files override earlier ones. `read_file` reads the files that they refer to, such as env files and secrets.
-    Errors and warnings do not quote stored variables.
+    Errors and warnings do not quote stored values, except those that the files or the stack's name contain anyway.
 
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
     """
-    values = options.stored_variables.values()
+    public = "\0".join([options.stack, options.directory, *(file.text for file in files)])
+    values = [value for value in options.stored_variables.values() if value not in public]
     try:
         model = load_model(files, options, read_file)
         stack = build_stack(model, keeps_content=options.keeps_content)

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from orch_model.access.image_scope import repository_of
 from orch_proto import defaults
 from orch_proto.control_pb2 import GetStackSourceResponse
 from orch_proto.specs_pb2 import StackSource
@@ -81,6 +82,19 @@ def read_only_reason(stored: GetStackSourceResponse) -> tuple[str, str] | None:
 def contains_value(text: str, value: str) -> bool:
     """Returns whether a text contains a variable's value, and that value is long enough to rule out a coincidence."""
     return len(value) >= _SHORTEST_SEARCHED and value in text
+
+
+def private_values(values: Iterable[str], spec: StackSpec) -> set[str]:
+    """Returns the values that are not part of a stack's names, such as those of its services and images.
+
+    A database is often named after its stack, and its user after its image. Hiding such a value would protect nothing,
+    and would garble the commands that messages suggest.
+    """
+    names = [spec.name, *(repository_of(service.task.container.image) for service in spec.services)]
+    for parts in (spec.services, spec.networks, spec.volumes, spec.secrets, spec.configs):
+        names += [part.annotations.name for part in parts]
+    public = "\0".join(names)
+    return {value for value in values if value not in public}
 
 
 def hide_values(text: str, values: Iterable[str]) -> str:

@@ -329,21 +329,29 @@ class StackEdit(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     CURRENT_RELEASE_FIELD_NUMBER: _builtins.int
     CHANGES_FILES_FIELD_NUMBER: _builtins.int
+    UNAFFECTED_SERVICES_FIELD_NUMBER: _builtins.int
     release: _builtins.int
     """GetStackSourceResponse.release and .current_release. The edit is refused if either has changed."""
     current_release: _builtins.int
     changes_files: _builtins.bool
     """Whether files were edited, and not only variables. The changes then count as made outside the user's stack file."""
+    @_builtins.property
+    def unaffected_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services whose definitions the edit does not change. They keep the specs that they run, whatever
+        the request has for them.
+        """
+
     def __init__(
         self,
         *,
         release: _builtins.int = ...,
         current_release: _builtins.int = ...,
         changes_files: _builtins.bool = ...,
+        unaffected_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_files", b"changes_files", "current_release", b"current_release", "release", b"release"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_files", b"changes_files", "current_release", b"current_release", "release", b"release", "unaffected_services", b"unaffected_services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

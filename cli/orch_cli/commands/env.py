@@ -18,7 +18,7 @@ from orch_cli.output.listing import Column, Listing, add_list_options, print_lis
 from orch_cli.output.plan import format_plan
 from orch_cli.output.waiting import Waiter
 from orch_model.stored_variables import VARIABLE_NAME, Variable, list_variables
-from orch_proto.control_pb2 import CHANGE_KIND_NONE
+from orch_proto.control_pb2 import CHANGE_KIND_NONE, GetStackSourceResponse
 
 _VARIABLES: Final = Listing[Variable](
     columns=(
@@ -104,8 +104,7 @@ async def _change(arguments: argparse.Namespace, variables: Mapping[str, str], r
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
         source = await cluster.stacks.source(name)
-        with printing_problems():
-            stack = orch.edit_stack(source, variables=variables, removed_variables=removed, environment=os.environ)
+        stack = _edited(source, variables, removed)
         for variable in sorted(stack.source.local_variables.keys() & set(removed)):
             note(f"{variable} now has the value from your environment, until the next deploy")
         if source.release != source.current_release:
@@ -130,6 +129,19 @@ async def _change(arguments: argparse.Namespace, variables: Mapping[str, str], r
         if serving != deployment.release:
             note(f"The change is not stored: stack {name} keeps the variables of release {serving}")
         return await after_failure(cluster, deployment, arguments, status)
+
+
+def _edited(source: GetStackSourceResponse, variables: Mapping[str, str], removed: Sequence[str]) -> orch.LoadedStack:
+    try:
+        with printing_problems():
+            return orch.edit_stack(source, variables=variables, removed_variables=removed, environment=os.environ)
+    except CliError as error:
+        error.what = f"cannot change the variables of stack {source.running.name}"
+        error.advice = "nothing was changed; correct the value and try again"
+        if removed:
+            command = f"{removed[0]}=VALUE orch env rm {source.running.name} {removed[0]}"
+            error.advice = f"nothing was changed; to let deploys set a required variable, give it a value: {command}"
+        raise
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:

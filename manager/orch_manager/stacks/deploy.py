@@ -44,7 +44,7 @@ from orch_manager.stacks.parts import Deployment, StackParts
 from orch_manager.stacks.pruned_services import prune_services
 from orch_manager.stacks.release_record import current_stack, is_retry, write_stack
 from orch_manager.stacks.route_ports import set_route_ports
-from orch_manager.stacks.sources import running_services
+from orch_manager.stacks.sources import running_services, unaffected_spec
 from orch_manager.stacks.specs import in_dependency_order
 from orch_manager.stacks.undeclared_services import is_pruned, kept_warning, undeclared_services
 from orch_manager.stacks.update_defaults import infer_update_settings
@@ -59,7 +59,7 @@ from orch_model.services import effects
 from orch_model.services.default_restart import let_finish
 from orch_model.services.modes import is_job, is_scheduled, is_stopped
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import has_same_services, is_paused_by_failure, is_successful
+from orch_model.services.releases import has_same_services, is_leaving, is_paused_by_failure, is_successful
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollouts import forget_update, has_paused_update, is_undecided, was_rolled_back
 from orch_model.services.update_defaults import KEYS as UPDATE_KEYS
@@ -289,6 +289,8 @@ class DeploymentPlanner:
         name = desired.annotations.name
         desired = as_written(desired)  # The specs of a rollback have what was inferred for an earlier update.
         current: Service | None = self._parts.own(Service, name)
+        if self._stack and current and self._is_unaffected(current):
+            return ServiceWrite(unaffected_spec(self._reader, self._stack, current), current)
         find = partial(self._parts.find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
         if self._restored is not None:
@@ -310,6 +312,10 @@ class DeploymentPlanner:
         for key in UPDATE_KEYS:  # Here it matters whether the file spells out Swarm's default or leaves the key out.
             key.set(spec, key.get(desired))
         return ServiceWrite(spec, current, from_file=self._restored is None)
+
+    def _is_unaffected(self, service: Service) -> bool:
+        """Returns whether this deploy is an edit that leaves a service as it runs."""
+        return name_of(service) in self._request.edit.unaffected_services and not is_leaving(service)
 
     def _pins_for(self, running: ServiceSpec | None) -> dict[str, Pin]:
         """Returns the image pins to apply to a service, by image reference.
@@ -431,7 +437,9 @@ class DeploymentPlanner:
         return completed_in_history(self._stack, self._restored) if self._stack and self._restored else set()
 
     def _is_restored_work(self, spec: ServiceSpec, current: Service | None) -> bool:
-        """Returns whether this deploy is a rollback, and `spec` is that of a job or a one-shot task."""
+        """Returns whether this deploy returns a job or a one-shot task to an earlier `spec`, which has already run."""
+        if current is not None and self._is_unaffected(current):
+            return runs_once(spec, current) and spec.task != current.spec.task
         return self._restored is not None and (runs_once(spec, current) or spec.annotations.name in self._one_shots)
 
     def _restore_as_completed(self, spec: ServiceSpec, current: Service | None) -> None:
@@ -462,7 +470,7 @@ class DeploymentPlanner:
             if edited != current:
                 self._same_spec_updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
-        self._result.changes[-1].remark = NOT_RUN
+        self._result.changes[-1].remark = NOT_RUN if self._restored else "not run again"
 
     def _take_back(self, pruned: Service, spec: ServiceSpec) -> None:
         service = copy_of(pruned)

@@ -13,7 +13,7 @@ from typing import Final
 
 from orch_manager.state.stored_values import stored_values
 from orch_manager.store.tables import StoreReader
-from orch_model.stored_variables import HIDDEN, hide_values
+from orch_model.stored_variables import HIDDEN, hide_values, private_values
 from orch_proto.control_pb2 import ApplyStackRequest, ApplyStackResponse, FieldChange, ObjectChange, PlanStackResponse
 from orch_proto.objects_pb2 import Stack
 from orch_rpc.errors import OrchError
@@ -44,7 +44,10 @@ class PlanValues:
     @classmethod
     def of_request(cls, reader: StoreReader, request: ApplyStackRequest) -> PlanValues:
         """Returns the instance for a deploy or rollback, or for its plan."""
-        return cls(reader.find(Stack, name=request.spec.name), list(request.source.stored_variables.values()))
+        result = cls(reader.find(Stack, name=request.spec.name), list(request.source.stored_variables.values()))
+        if result._values:
+            result._values = private_values(result._values, request.spec)
+        return result
 
     def hide(self, text: str) -> str:
         """Returns a text without the stored values."""

@@ -6,10 +6,12 @@ The leader never parses a source. A client reads it, loads it with a change, and
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from orch_manager.releases.kept_access_rules import keep_access_rules
 from orch_manager.releases.stack_releases import service_declaration
 from orch_manager.stacks.snapshots import list_externals, snapshot
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.options import hide_passwords, may_contain_password
 from orch_manager.store.tables import StoreReader
@@ -17,6 +19,7 @@ from orch_model.rollback_targets import UNSUCCESSFUL
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, without_new_revision
+from orch_model.services.update_defaults import as_written
 from orch_model.stored_variables import HIDDEN, variable_problems
 from orch_proto.control_pb2 import (
     CHANGE_KIND_UPDATE,
@@ -32,7 +35,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import InvalidArgument, OutOfDate
 from orch_support.text import first_few
 
-_NAMED_VARIABLES = 5
+_NAMED_VARIABLES: Final = 5
 
 
 def serving_release(stack: Stack, services: Iterable[Service]) -> StackRelease:
@@ -71,6 +74,12 @@ def follow_service_rollback(stack: Stack) -> None:
     follow(stack, _fallback(stack, stack.current), stack.current)
 
 
+def as_running(stack: Stack, service: Service) -> Service:
+    """Returns a service of a stack as it runs: after a failed release, with its stable revision as the latest."""
+    has_failed = stack.current.phase in UNSUCCESSFUL and has_fallback(service)
+    return without_new_revision(service) if has_failed else service
+
+
 def running_services(reader: StoreReader, stack: Stack) -> dict[str, ServiceSpec]:
     """Returns the specs that a stack's services run, by name, in the form in which a release stores them.
 
@@ -79,14 +88,19 @@ def running_services(reader: StoreReader, stack: Stack) -> dict[str, ServiceSpec
     """
     services = reader.find(Service, stack_id=stack.id)
     specs = {spec.annotations.name: spec for spec in serving_release(stack, services).spec.services}
-    has_failed = stack.current.phase in UNSUCCESSFUL
     for service in services:
         if not service.pending_delete and not is_standalone(service):
-            running = without_new_revision(service) if has_failed and has_fallback(service) else service
-            specs[name_of(service)] = service_declaration(reader, running)
+            specs[name_of(service)] = service_declaration(reader, as_running(stack, service))
     copies = StackSpec(services=specs.values()).services
     keep_access_rules(reader, stack, copies)
     return {spec.annotations.name: spec for spec in copies}
+
+
+def unaffected_spec(reader: StoreReader, stack: Stack, service: Service) -> ServiceSpec:
+    """Returns the spec that an edit gives a service whose definition it does not change, which is the one that runs."""
+    spec = copy_spec(as_written(as_running(stack, service).spec))
+    keep_access_rules(reader, stack, [spec])
+    return spec
 
 
 def read_source(reader: StoreReader, request: GetStackSourceRequest, *, is_reader: bool) -> GetStackSourceResponse:

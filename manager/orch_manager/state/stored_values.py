@@ -7,15 +7,16 @@ from collections.abc import Iterator
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.services.reader_view import hide_environment_and_commands
-from orch_model.stored_variables import hide_values
+from orch_model.stored_variables import hide_values, private_values
 from orch_proto.objects_pb2 import Config, Object, Service, Stack, Task
 from orch_proto.specs_pb2 import ContainerSpec
 
 
 def stored_values(stack: Stack) -> set[str]:
-    """Returns the values of the stored variables in all of a stack's releases."""
+    """Returns the `private_values` of the stored variables in all of a stack's releases."""
     releases = (stack.current, *stack.history)
-    return {value for release in releases for value in release.source.stored_variables.values()}
+    values = {value for release in releases for value in release.source.stored_variables.values()}
+    return private_values(values, stack.current.spec) if values else values
 
 
 def may_have_stored_values(reader: StoreReader, item: StoreObject) -> bool:

@@ -14,7 +14,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSettings
 from orch_proto.control_pb2 import CHANGE_KIND_NONE, CreateRequest, Spec
-from orch_proto.objects_pb2 import Config, Secret, Service, Stack, Volume
+from orch_proto.objects_pb2 import Config, Secret, Service, Stack, Task, Volume
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE
 from support.simulation.client_harness import (
     client,
@@ -210,16 +210,37 @@ def test_each_service_keeps_the_image_that_it_runs(tmp_path: Path, action: str) 
     async def scenario(shop: Shop) -> None:
         await shop.deploy()
         await shop.deploy(TAG="2", MODE="broken")
-        edited = await shop.edited(BANNER="Sale")
+        edited = await shop.edited(BANNER="Sale", QUEUE="mail")
         assert [str(each) for each in edited.warnings] == [
             "shop_worker: it keeps the image worker:2; the stack file has worker:1"
         ]
-        assert "shop_worker" not in changed(await shop.apply(edited))
+        assert changed(await shop.apply(edited))["shop_worker"] == ["environment.QUEUE"]
         assert shop.service("web").spec.task.container.image == "web:1"
         await shop.set(TAG="3")
         assert shop.service("worker").spec.task.container.image == "worker:3"
 
     play(tmp_path, scenario, action)
+
+
+@pytest.mark.parametrize("migration", ["good", "broken"])
+def test_a_partly_failed_release_leaves_the_other_services_alone(tmp_path: Path, migration: str) -> None:
+    """The worker keeps its newer revision, and the old migration does not run against a newer schema."""
+    job = "{image: migrate, environment: ['MODE=${STEP:-old}'], restart: 'no', deploy: {mode: replicated-job}}"
+
+    async def scenario(shop: Shop) -> None:
+        shop.file = shop.file.replace("services:", f"services:\n  migrate: {job}")
+        for variables in ({}, {"MODE": "broken", "STEP": migration, "QUEUE": "mail"}):
+            await shop.deploy(**variables)
+            for agent in shop.cluster.agents:
+                agent.end_programs(TASK_STATE_COMPLETE, service_name="shop_migrate")
+            await asyncio.sleep(SETTLE_S)
+        earlier = {task.id for task in shop.cluster.store.all(Task)}
+        await shop.set(BANNER="Sale")
+        assert {task.service_name for task in shop.cluster.store.all(Task) if task.id not in earlier} == {"shop_web"}
+        assert shop.environment("worker") == {"QUEUE=mail"}
+        assert await shop.stored() == {"BANNER": "Sale"}
+
+    play(tmp_path, scenario)
 
 
 @with_shop
@@ -302,8 +323,8 @@ async def test_an_edit_neither_opens_a_host_nor_ends_a_backup(shop: Shop) -> Non
     shop.file = template.replace("RULES", ", basic_auth: users").replace("POLICY", "{x-orch: {backup: '@daily'}}")
     await shop.deploy(TAG="2")
     await shop.roll_back()
-    deployment = await shop.set(BANNER="Sale")
-    assert set(changed(deployment)) == {"shop", "shop_web"}
+    assert changed(await shop.set(BANNER="Sale")) == {"shop": ["variables.BANNER"], "shop_web": ["environment.BANNER"]}
+    assert changed(await shop.set(QUEUE="mail")) == {"shop": ["variables.QUEUE"], "shop_worker": ["environment.QUEUE"]}
     assert "shop.test" in shop.service("worker").protected_hosts
     assert shop.cluster.store.find(Volume, name="shop_data")[0].spec.HasField("backup")
 
@@ -318,6 +339,18 @@ async def test_an_edit_runs_no_unchanged_job(shop: Shop) -> None:
     await asyncio.sleep(SETTLE_S)
     assert "shop_seed" not in changed(await shop.set(BANNER="Sale"))
     assert "shop_seed" in changed(await shop.deploy())
+
+
+@with_shop
+async def test_a_value_that_is_one_of_the_stacks_names_is_not_hidden(shop: Shop) -> None:
+    """A database is often named after a service. The commands in warnings must still work."""
+    await shop.set(DATABASE="shop_web", TAG="private-tag")
+    shop.file = shop.file.replace("    restart: always\n", "    restart: always\n    profiles: [mail]\n")
+    await shop.deploy(COMPOSE_PROFILES="mail")
+    await shop.set(DATABASE="worker")
+    assert "`orch service rm shop_worker`" in "".join((await shop.deploy()).warnings)
+    images = [field for change in (await shop.set(TAG="another-tag")).changes for field in change.fields]
+    assert (images[0].old_value, images[0].new_value) == ("web:(hidden)", "web:(hidden)")
 
 
 @with_shop

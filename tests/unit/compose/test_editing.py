@@ -84,14 +84,18 @@ def test_includes_extends_env_files_and_profiles_are_replayed() -> None:
     assert loaded.spec.services == stored.running.services
     assert [service.task.container.image for service in loaded.spec.services] == ["db:17", "debug", "web"]
     assert (loaded.source, loaded.inactive_services, loaded.warnings) == (stored.source, ("shop_tools",), ())
-    assert loaded.edit == StackEdit(release=1, current_release=1)
+    assert loaded.edit == StackEdit(
+        release=1, current_release=1, unaffected_services=["shop_db", "shop_debug", "shop_web"]
+    )
 
 
 def test_every_file_of_the_source_can_be_edited() -> None:
     loaded = edit(project(), {"web.env": "MODE=slow", "base.yml": "services: {base: {image: 'web:2'}}"})
     assert "MODE=slow" in environment(loaded)
     assert loaded.spec.services[-1].task.container.image == "web:2"
-    assert loaded.edit == StackEdit(release=1, current_release=1, changes_files=True)
+    assert loaded.edit == StackEdit(
+        release=1, current_release=1, changes_files=True, unaffected_services=["shop_db", "shop_debug"]
+    )
     with pytest.raises(ComposeError, match=r"other\.env: the stack has no such file"):
         edit(project(), {"other.env": ""})
 
