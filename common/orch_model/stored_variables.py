@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from orch_model.access.image_scope import repository_of
 from orch_proto import defaults
 from orch_proto.control_pb2 import GetStackSourceResponse
-from orch_proto.specs_pb2 import StackSource
+from orch_proto.specs_pb2 import StackSource, StackSpec
 
 #: The names that a stack file can refer to (Compose Specification, section 12, "Interpolation").
 VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -84,12 +84,14 @@ def contains_value(text: str, value: str) -> bool:
     return len(value) >= _SHORTEST_SEARCHED and value in text
 
 
-def private_values(values: Iterable[str], spec: StackSpec) -> set[str]:
+def private_values(values: set[str], spec: StackSpec) -> set[str]:
     """Returns the values that are not part of a stack's names, such as those of its services and images.
 
     A database is often named after its stack, and its user after its image. Hiding such a value would protect nothing,
     and would garble the commands that messages suggest.
     """
+    if not values:
+        return values
     names = [spec.name, *(repository_of(service.task.container.image) for service in spec.services)]
     for parts in (spec.services, spec.networks, spec.volumes, spec.secrets, spec.configs):
         names += [part.annotations.name for part in parts]

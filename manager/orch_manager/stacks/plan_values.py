@@ -7,7 +7,7 @@ because an administrator must see exactly what a deploy is granted.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -31,23 +31,22 @@ class PlanValues:
 
     Args:
         stacks: the stacks as they were before the request.
-        new_values: the values that the request would store.
+        request: the deploy, which may store new values and add new names.
     """
 
-    def __init__(self, stacks: Iterable[Stack], new_values: Collection[str] = ()) -> None:
-        self._values = set(new_values)
-        self._hides_commands = bool(new_values)
+    def __init__(self, stacks: Iterable[Stack], request: ApplyStackRequest | None = None) -> None:
+        self._values = set(request.source.stored_variables.values() if request else ())
+        self._hides_commands = bool(self._values)
         for stack in stacks:
-            self._values |= stored_values(stack)
+            self._values = private_values(self._values, stack.current.spec) | stored_values(stack)
             self._hides_commands |= stack.has_stored_variables
+        if request:
+            self._values = private_values(self._values, request.spec)
 
     @classmethod
     def of_request(cls, reader: StoreReader, request: ApplyStackRequest) -> PlanValues:
         """Returns the instance for a deploy or rollback, or for its plan."""
-        result = cls(reader.find(Stack, name=request.spec.name), list(request.source.stored_variables.values()))
-        if result._values:
-            result._values = private_values(result._values, request.spec)
-        return result
+        return cls(reader.find(Stack, name=request.spec.name), request)
 
     def hide(self, text: str) -> str:
         """Returns a text without the stored values."""

@@ -16,7 +16,7 @@ def stored_values(stack: Stack) -> set[str]:
     """Returns the `private_values` of the stored variables in all of a stack's releases."""
     releases = (stack.current, *stack.history)
     values = {value for release in releases for value in release.source.stored_variables.values()}
-    return private_values(values, stack.current.spec) if values else values
+    return private_values(values, stack.current.spec)
 
 
 def may_have_stored_values(reader: StoreReader, item: StoreObject) -> bool:

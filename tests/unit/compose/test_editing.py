@@ -147,7 +147,7 @@ def test_new_files_and_missing_variables_are_refused_with_line_and_advice(text: 
     assert answers[0] == answers[1]
     (problem,) = answers[0]
     assert problem.mark == ("compose.yaml", 4)
-    assert "orch deploy" in problem.hint or "orch env set shop" in problem.hint
+    assert "orch deploy" in problem.hint or "variable of stack shop" in problem.hint
 
 
 def test_the_home_directory_is_known_only_if_the_last_deploy_used_it() -> None:
