@@ -93,7 +93,8 @@ async def _scale(call: Call, target: Target) -> Proposal:
 async def _update(verb: Literal["restart", "rollback", "pause", "resume"], call: Call, target: Target) -> Proposal:
     # The preview of a pause is the plan for resuming, because pausing holds back exactly those changes.
     plan = await call.client.services.plan(target.name, "resume" if verb == "pause" else verb)
-    return Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
+    group = "rollout" if verb in ("pause", "resume") else "service"
+    return Proposal([group, verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
 
 
 async def _run_job(call: Call, target: Target) -> Proposal:
