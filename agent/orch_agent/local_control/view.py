@@ -17,9 +17,9 @@ from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
 from orch_model.access.teams import TeamsByName
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
+from orch_model.reader_view import hide_environment_and_commands
 from orch_model.resource_pressure import hide_consumers
 from orch_model.services.modes import is_standalone
-from orch_model.services.reader_view import hide_environment_and_commands
 from orch_model.stored_variables import HIDDEN
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.services.reader_view import hide_environment_and_commands
+from orch_model.reader_view import hide_environment_and_commands
 from orch_model.stored_variables import hide_values, private_values
 from orch_proto.objects_pb2 import Config, Object, Service, Stack, Task
 from orch_proto.specs_pb2 import ContainerSpec
