@@ -5,6 +5,7 @@ The client does this when it loses its manager, and the manager does it when it 
 
 from __future__ import annotations
 
+import zlib
 from typing import Final
 
 from orch_proto.control_pb2 import LogsRequest
@@ -30,6 +31,8 @@ class LogCursor:
         # The last timestamp shown and the number of lines with that timestamp, by (task ID, stream).
         self._shown: dict[tuple[str, str], tuple[int, int]] = {}
         self._to_skip: dict[tuple[str, str], tuple[int, int]] = {}
+        # The length and checksum of what was shown of a line that has not ended yet, by (task ID, stream).
+        self._unfinished: dict[tuple[str, str], tuple[int, int]] = {}
 
     def next_request(self) -> LogsRequest:
         """Returns the request with which to open or reopen the log stream.
@@ -49,11 +52,15 @@ class LogCursor:
         return request
 
     def advance(self, line: LogLine) -> bool:
-        """Records a received log line. Returns True if the line is new, and False if it was already shown."""
+        """Records a received log line. Returns True if the line is new, and False if it was already shown.
+
+        If only the start of the line was shown before the stream was reopened, that start is removed from `line`.
+        """
         if not line.task_id:
             return True
         key = (line.task_id, line.stream)
         at_ns = line.timestamp_unix_ns
+        length, checksum = self._unfinished.get(key, (0, 0))
         if key in self._to_skip:
             last_ns, count = self._to_skip[key]
             if at_ns < last_ns:
@@ -63,6 +70,13 @@ class LogCursor:
                 self._to_skip[key] = (last_ns, count - 1)
                 return False
             del self._to_skip[key]
+            # A line that has grown during the outage has a later time, so it was not among the skipped lines.
+            if count and zlib.crc32(line.line[:length]) == checksum:
+                line.line = line.line[length:]
+        if line.line.endswith(b"\n"):
+            self._unfinished.pop(key, None)
+        else:
+            self._unfinished[key] = (length + len(line.line), zlib.crc32(line.line, checksum))
         last_ns, count = self._shown.get(key, (0, 0))
         self._shown[key] = (at_ns, count + 1) if at_ns == last_ns else (at_ns, 1)
         return True

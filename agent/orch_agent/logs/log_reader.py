@@ -96,7 +96,7 @@ async def _follow(
                 yield chunk
             is_idle = reader.passed_bytes == passed_bytes
             # Send the lines that lack a newline, because the rest may never come.
-            if (finished or is_idle) and (rest := list(selection.unfinished(may_continue=not finished))):
+            if rest := list(selection.unfinished(may_continue=not finished)):
                 yield rest
             if finished:
                 return

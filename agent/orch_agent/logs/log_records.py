@@ -58,14 +58,16 @@ def parse_record(raw: bytes) -> LogEntry | None:
 
 
 class LineJoiner:
-    """Reassembles long lines that the runtime split into several records.
+    """Reassembles the lines that the runtime split into several records, because they were long or written slowly.
 
-    Each line takes the timestamp of its first record. Lines longer than `LOG_BATCH_BYTES` remain split, so that each
-    record fits in a message.
+    Each line takes the timestamp of its last record, so that a reader who asks for recent lines misses no recent text.
+    Lines longer than `LOG_BATCH_BYTES` remain split, so that each record fits in a message.
     """
 
     def __init__(self) -> None:
         self._unfinished: dict[str, LogEntry] = {}
+        #: The streams that have had a record since the last call of `begin_read`.
+        self._active: set[str] = set()
 
     @property
     def is_within_line(self) -> bool:
@@ -85,8 +87,7 @@ class LineJoiner:
         for record in records:
             if record.skipped:
                 yield from self.flush()
-            start = self._unfinished.pop(record.stream, None)
-            joined = replace(start, line=start.line + record.line) if start else record
+            joined = self._with_start(record)
             if joined.line.endswith(b"\n") or len(joined.line) >= defaults.LOG_BATCH_BYTES:
                 yield joined
             else:
@@ -96,3 +97,18 @@ class LineJoiner:
         """Yields the buffered unfinished lines as they are, and forgets them."""
         unfinished, self._unfinished = self._unfinished, {}
         yield from unfinished.values()
+
+    def begin_read(self) -> None:
+        """Starts the period in which `flush_stalled` looks for activity."""
+        self._active.clear()
+
+    def flush_stalled(self) -> Iterator[LogEntry]:
+        """Yields and forgets the unfinished lines that have not grown since `begin_read`. Their end may never come."""
+        for stream in sorted(self._unfinished.keys() - self._active):
+            yield self._unfinished.pop(stream)
+
+    def _with_start(self, record: LogEntry) -> LogEntry:
+        """Returns a record with the buffered start of its line in front, and removes that start from the buffer."""
+        self._active.add(record.stream)
+        start = self._unfinished.pop(record.stream, None)
+        return replace(record, line=start.line + record.line) if start else record

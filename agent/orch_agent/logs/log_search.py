@@ -24,12 +24,15 @@ _MEMMEM_BYTES: Final = 6
 _memmem: Final = function("memmem", c_char_p, c_size_t, c_char_p, c_size_t, result=c_void_p, may_block=True)
 
 
-def long_records(block: Block) -> Iterator[int]:
-    """Yields the offsets of a block's records that are long enough to be a non-final part of a split line.
+def partial_records(block: Block) -> Iterator[int]:
+    """Yields the offsets of a block's records that may be a non-final part of a split line, without parsing any.
 
-    It is fast because it examines only a few of the block's bytes.
+    The runtime marks such records with a tab. orch 0.2.0 did not, but it split only long lines.
     """
     data, end = block
+    tab = -1
+    while (tab := data.find(b"\t", tab + 1, end)) >= 0:
+        yield data.rfind(b"\n", 0, tab) + 1
     start = 0
     while start + PART_BYTES < end:
         newline = data.rfind(b"\n", start, start + PART_BYTES)
@@ -42,8 +45,7 @@ def long_records(block: Block) -> Iterator[int]:
 class LineFinder(LineJoiner):
     """A `LineJoiner` that yields only the lines containing the search text, each with a final newline as in grep.
 
-    A short record without a newline ends its line, because the process has exited there. A line that is longer than
-    `LOG_BATCH_BYTES` is searched in parts, and each matching part is yielded as a line.
+    A line that is longer than `LOG_BATCH_BYTES` is searched in parts, and each matching part is yielded as a line.
     """
 
     def __init__(self, options: LogsOptions) -> None:
@@ -51,6 +53,18 @@ class LineFinder(LineJoiner):
         self._text = LogText(options)
         self._escaped = json.dumps(self._text.wanted.decode())[1:-1].encode()
         self._alphabet = set(self._escaped)
+        #: The streams whose current line has matched, and has been yielded in part by `flush_stalled`.
+        self._matched: set[str] = set()
+
+    @property
+    def is_within_line(self) -> bool:
+        """Whether a split line has begun and its remaining records are still to come."""
+        return bool(self._unfinished or self._matched)
+
+    def clear(self) -> None:
+        """Forgets the unfinished lines."""
+        super().clear()
+        self._matched.clear()
 
     def candidates(self, block: Block) -> Iterator[bytes]:
         """Yields the unparsed records of a block that may belong to a matching line.
@@ -59,7 +73,7 @@ class LineFinder(LineJoiner):
         """
         data, end = block
         position = 0
-        for start in sorted({*self._hits(block), *long_records(block), end}):
+        for start in sorted({*self._hits(block), *partial_records(block), end}):
             while position <= start:
                 if not self.is_within_line:
                     position = start
@@ -87,9 +101,12 @@ class LineFinder(LineJoiner):
     def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
         """Yields the matching lines that these records complete, and buffers unfinished lines for the next call."""
         for record in records:
-            start = self._unfinished.pop(record.stream, None)
-            joined = replace(start, line=start.line + record.line) if start else record
-            if record.line.endswith(b"\n") or len(record.line) < PART_BYTES:
+            joined = self._with_start(record)
+            if record.stream in self._matched:
+                if record.line.endswith(b"\n"):
+                    self._matched.remove(record.stream)
+                yield record
+            elif record.line.endswith(b"\n"):
                 yield from self._if_matching(joined)
             elif len(joined.line) < defaults.LOG_BATCH_BYTES:
                 self._unfinished[record.stream] = joined
@@ -102,6 +119,18 @@ class LineFinder(LineJoiner):
         """Yields the buffered unfinished lines that contain the search text, and empties the buffer."""
         for entry in super().flush():
             yield from self._if_matching(entry)
+
+    def flush_stalled(self) -> Iterator[LogEntry]:
+        """Yields the stalled lines that already contain the search text, without a newline. `join` yields their rest.
+
+        The other lines stay buffered, because the search text may span the part that is still to come.
+        """
+        for entry in super().flush_stalled():
+            if self._text.is_in(entry.line):
+                self._matched.add(entry.stream)
+                yield entry
+            else:
+                self._unfinished[entry.stream] = entry
 
     def _if_matching(self, entry: LogEntry) -> Iterator[LogEntry]:
         if self._text.is_in(entry.line):

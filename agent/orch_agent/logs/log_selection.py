@@ -14,7 +14,7 @@ from typing import Final
 from orch_agent.logs.log_files import Block, LogReader
 from orch_agent.logs.log_records import LineJoiner, LogEntry, parse_record
 from orch_agent.logs.log_scheduler import Steps
-from orch_agent.logs.log_search import LineFinder, long_records
+from orch_agent.logs.log_search import LineFinder, partial_records
 from orch_agent.logs.log_times import TimeRange
 from orch_model.log_losses import asks_for_history
 from orch_proto import defaults
@@ -59,12 +59,13 @@ class Selection:
     def existing(self, *, will_follow: bool = False) -> Steps:
         """Yields the selected lines that the log already has, or only the last of them if the request has a tail.
 
-        With `will_follow`, a search keeps unfinished lines buffered until their remaining parts arrive.
+        With `will_follow`, a search keeps the unfinished lines that do not match yet, until their remaining parts
+        arrive.
         """
         count = self._options.tail_lines
         if count < 0:
             yield from self._with_losses(self._to_end())
-            yield from self.unfinished(may_continue=will_follow)
+            yield from self._last_lines(will_follow=will_follow)
             return
         late_bytes = yield from self._bytes_after_range()
         window_bytes = TAIL_WINDOW_BYTES
@@ -76,7 +77,7 @@ class Selection:
             if not is_whole:
                 self._reader.start_before_end(late_bytes + window_bytes)
             tail = self._new_tail(count)
-            for entry in chain(self._to_end(), self.unfinished(may_continue=will_follow)):
+            for entry in chain(self._to_end(), self._last_lines(will_follow=will_follow)):
                 if entry is not None:
                     tail.add(entry)
                 yield None
@@ -96,6 +97,7 @@ class Selection:
         If the request sets `backlog_lines` and more lines than that have arrived, it yields a notice about the skipped
         lines, followed by only the newest.
         """
+        self._joiner.begin_read()
         if not self._options.backlog_lines:
             return self._with_losses(self._to_end())
         return self._with_losses(self._newest_matches() if self._options.grep else self._newest_records())
@@ -103,10 +105,14 @@ class Selection:
     def unfinished(self, *, may_continue: bool) -> Iterator[LogEntry]:
         """Yields the selected lines that are still buffered because they have no final newline yet.
 
-        A search yields nothing while the lines `may_continue`, because the search text may span both parts of a line.
+        While the lines `may_continue`, a line that has grown in the last read is left for the next read to complete.
         """
-        if not (may_continue and self._options.grep):
-            yield from filter(self._is_wanted, self._joiner.flush())
+        return filter(self._is_wanted, self._joiner.flush_stalled() if may_continue else self._joiner.flush())
+
+    def _last_lines(self, *, will_follow: bool) -> Iterator[LogEntry]:
+        """Yields the selected unfinished lines with which the existing log ends."""
+        self._joiner.begin_read()
+        yield from self.unfinished(may_continue=will_follow)
 
     def _with_losses(self, steps: Steps) -> Steps:
         for step in steps:
@@ -191,7 +197,7 @@ class Selection:
     def _may_skip(self) -> bool:
         """Whether records may be skipped because of their time: there is a time range, and no line is unfinished.
 
-        A split line has the time of its first record, so its other records are needed whatever their time.
+        A split line has the time of its last record, so all its records are needed whatever their time.
         """
         return self._range.is_limited and not self._joiner.is_within_line
 
@@ -204,7 +210,7 @@ class Selection:
             yield None
 
     def _is_outside_range(self, block: Block) -> bool:
-        return self._may_skip and self._range.excludes(block) and not list(long_records(block))
+        return self._may_skip and self._range.excludes(block) and not list(partial_records(block))
 
     def _lines(self, records: Iterable[bytes]) -> Steps:
         for raw in records:

@@ -2,7 +2,10 @@
 
 Each line is copied from the pipe with tee(2), written to the file and only then consumed. Killing the supervisor can
 therefore duplicate a line but never lose one. An incomplete line stays in the pipe until it is terminated, reaches 16
-KiB or the container exits.
+KiB or has waited for `UNFINISHED_LINE_WAIT_S`, or the container exits.
+
+A record that does not end its line has a tab after its text, where JSON allows white space. No other record contains a
+raw tab, so a search can find the parts of split lines without parsing every record.
 
 Bytes that are not valid UTF-8 are stored as the escapes U+DC80 to U+DCFF (PEP 383), so the reader can restore them.
 """
@@ -25,10 +28,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from orch_kernel.loop import Loop
+    from orch_kernel.loop import Loop, Timer
     from orch_runtime.pipe_server import PipeServer
 
 LINE_BYTES = 16384
+#: How long the start of a line waits for its end. After that it is logged as it is, because a prompt, a progress bar or
+#: the last words of a program that hangs may never get a newline.
+UNFINISHED_LINE_WAIT_S = 2.0
 #: Matches an incomplete UTF-8 character, or the CR of a CR LF, at the end of a chunk. A long line is split before it.
 _UNFINISHED = re.compile(rb"(\r|[\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})\Z")
 _ROUNDS = 16
@@ -169,7 +175,12 @@ def timestamp() -> str:
 
 def _encode(records: list[bytes], stream: str, now: str) -> list[bytes]:
     tail = f',"stream":"{stream}","time":"{now}"}}\n'
-    return [f'{{"log":{json.dumps(record.decode(errors="surrogateescape"))}{tail}'.encode() for record in records]
+    encoded = []
+    for record in records:
+        text = json.dumps(record.decode(errors="surrogateescape"))
+        mark = "" if record.endswith(b"\n") else "\t"
+        encoded.append(f'{{"log":{text}{mark}{tail}'.encode())
+    return encoded
 
 
 def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
@@ -278,6 +289,9 @@ class LogPump:
         self.clients: list[AttachedClient] = []
         # For each pipe, the number of unconsumed bytes that attached clients have already received.
         self._forwarded = dict.fromkeys(descriptors, 0)
+        # For each pipe that starts with an incomplete line, the monotonic time at which that line is logged anyway.
+        self._due_s: dict[int, float] = {}
+        self._terminal_timer: Timer | None = None
         self._is_postponed = self._is_finished = False
         self._terminal = self._terminal_pipe = -1
         if has_terminal:
@@ -318,12 +332,19 @@ class LogPump:
     def _take(self, fd: int, data: bytes, *, at_end: bool) -> int:
         """Forwards the data at the start of an output pipe to attached clients, and logs its complete lines.
 
+        An incomplete line is logged too once it is overdue. `OutputPipe` keeps offering the line until then.
+
         Returns the number of bytes that were logged and can be removed from the pipe.
         """
         stream = self._open[fd]
         for client in list(self.clients):
             client.forward(stream, data[self._forwarded[fd] :])
         records, consumed = split_lines(data, at_end=at_end)
+        now_s = time.monotonic()
+        if not records and now_s >= self._due_s.setdefault(fd, now_s + UNFINISHED_LINE_WAIT_S):
+            records, consumed = [data], len(data)
+        if records:
+            self._due_s.pop(fd, None)
         self._forwarded[fd] = len(data) - consumed
         if records:
             # While the terminal is open, more of the last line may follow.
@@ -341,8 +362,18 @@ class LogPump:
     def _log_terminal(self, *, at_end: bool) -> None:
         (pipe,) = self._open
         data, _ = peek(pipe)
-        if data:
-            os.read(pipe, self._take(pipe, data, at_end=at_end))
+        if not data:
+            return
+        consumed = self._take(pipe, data, at_end=at_end)
+        os.read(pipe, consumed)
+        if consumed < len(data) and self._terminal_timer is None:
+            self._terminal_timer = self._loop.after(UNFINISHED_LINE_WAIT_S / 2, self._recheck_terminal)
+
+    def _recheck_terminal(self) -> None:
+        """Logs the terminal's incomplete line if it is overdue by now."""
+        self._terminal_timer = None
+        if self._terminal >= 0:
+            self._log_terminal(at_end=False)
 
     def follow_terminal(self, terminal: int) -> None:
         """Starts reading a container's terminal and logging its output as stdout.

@@ -23,7 +23,7 @@ from orch_support.clock import now_unix_ms
 
 _MESSAGE_BYTES: Final = 64_000
 #: The approximate size of a log line's JSON without its text.
-_ROW_BYTES: Final = 150
+_ROW_BYTES: Final = 190
 _PAUSE_S: Final = 0.1
 
 
@@ -90,8 +90,10 @@ class _Backlog:
             self._cut -= {(line.task_id, "stdout"), (line.task_id, "stderr")}
             self.rows.append(row | {"skipped": line.skipped})
         elif not is_rest:
-            text = data[: defaults.WEB_UI_LOG_LINE_BYTES].decode(errors="replace").rstrip("\r\n")
-            self.rows.append(row | {"text": text, "cut": is_long})
+            text = data[: defaults.WEB_UI_LOG_LINE_BYTES].decode(errors="replace")
+            is_unfinished = not is_long and not text.endswith("\n")
+            row |= {"stream": line.stream, "cut": is_long, "unfinished": is_unfinished}
+            self.rows.append(row | {"text": text if is_unfinished else text.rstrip("\r\n")})
 
 
 async def _logs(call: Call) -> AsyncGenerator[Json | str]:

@@ -97,6 +97,20 @@ def test_filters_and_following(sign_in: SignIn, nodes: Playground) -> None:
     expect(tab.role("region", "Log lines").get_by_text("count.1").last).to_be_in_viewport()
 
 
+def test_an_unfinished_line_grows_in_its_row(sign_in: SignIn, nodes: Playground) -> None:
+    """It appears without its newline, both in the followed log and in a search."""
+    tab, lines = open_logs(sign_in, nodes, "shop_talk")
+    rows = lines.filter(has_text=re.compile("lock|acquired"))
+    run(nodes, "printf 'waiting for the lock'")
+    expect(rows).to_have_text(["waiting for the lock"])
+    run(nodes, "printf ...")
+    expect(rows).to_have_text(["waiting for the lock..."])
+    tab.role("searchbox", "Search the logs").fill("lock..")
+    expect(tab.page.locator("mark")).to_have_text(["lock.."])
+    run(nodes, "echo ' acquired'")
+    expect(rows).to_have_text(["waiting for the lock... acquired"])
+
+
 @pytest.mark.parametrize("target", ["shop_talk", "shop"])
 def test_the_nodes_search(sign_in: SignIn, nodes: Playground, target: str) -> None:
     """A line is found that the web UI never had, later matches follow it, and a time range limits them."""

@@ -117,13 +117,13 @@ def test_terminal(node: RuntimeNode, client: RuntimeClient, *, init: bool) -> No
 
 
 def test_prompt_is_not_buffered(node: RuntimeNode, client: RuntimeClient) -> None:
-    """Attached clients see incomplete lines immediately, while the log contains whole lines."""
+    """Attached clients see an incomplete line, and do not get it again when it is logged."""
     plan = node.plan(["sh", "-c", "read x; printf 'name? '; read name; echo hello $name"], stdin=True)
     client.run(plan)
     attached = Attached(client, plan["id"])
     attached.write(b"\n")
     attached.read_until(b"name? ")
-    assert node.output(plan["id"]) == ""
+    wait_for(lambda: node.output(plan["id"]) == "name? ", "the prompt to be logged")
     attached.write(b"you\n")
     assert attached.read_until(b"") == b"hello you\n"
     attached.detach()

@@ -91,3 +91,17 @@ def test_resumed_logs_neither_repeat_nor_skip_lines() -> None:
     assert all(cursor.advance(line) for line in lines[:3])
     assert cursor.next_request().options == LogsOptions(follow=True, tail_lines=-1, since_unix_ms=1)
     assert [cursor.advance(line) for line in lines] == [False, False, False, True, True]
+
+
+def test_an_outage_within_a_line_neither_repeats_nor_loses_a_part() -> None:
+    """A resumed stream has the whole line, although its start has been shown."""
+    cursor = LogCursor(LogsRequest(options=LogsOptions(follow=True)), started_ms=1)
+
+    def shown(*parts: tuple[int, bytes]) -> list[bytes]:
+        cursor.next_request()
+        lines = (LogLine(task_id="t", timestamp_unix_ns=at_ns, line=text) for at_ns, text in parts)
+        return [line.line for line in lines if cursor.advance(line)]
+
+    assert shown((1, b"a\n"), (2, b"."), (3, b".")) == [b"a\n", b".", b"."]
+    assert shown((1, b"a\n"), (3, b".."), (4, b"...")) == [b"..."]
+    assert shown((1, b"a\n"), (5, b"..... done\n"), (6, b".....\n")) == [b" done\n", b".....\n"]

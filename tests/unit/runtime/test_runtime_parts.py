@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
 import os
 import select
 import socket
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -22,7 +24,7 @@ from orch_runtime import errors, pipe_server
 from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
 from orch_runtime.pipe_server import PipeServer
-from orch_runtime.supervisor import journald
+from orch_runtime.supervisor import journald, log_writer
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.log_writer import LINE_BYTES, AttachedClient, LogFile, LogPump, split_lines
 from orch_runtime.supervisor.usage import network_usage
@@ -89,6 +91,57 @@ def test_a_line_that_fills_a_terminals_pipe_stays_partial(
     for fd in (terminal, program, unused):
         os.close(fd)
     assert [b"PARTIAL" in entry for entry in entries] == [True, False]
+
+
+def _run_until(loop: Loop, is_done: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 8
+    while not is_done():
+        assert time.monotonic() < deadline
+        loop.after(0.005, loop.stop)
+        loop.run()
+
+
+@pytest.mark.parametrize("has_terminal", [False, True])
+def test_an_unfinished_line_is_logged_while_its_container_runs(
+    pipes: PipeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, has_terminal: bool
+) -> None:
+    """A prompt and a growing progress bar appear exactly once, and leave no timer that would wake the supervisor."""
+    entries: list[bytes] = []
+    monkeypatch.setattr(journald._Sender, "add", lambda _sender, _stream, body: entries.append(body))
+    monkeypatch.setattr(log_writer, "UNFINISHED_LINE_WAIT_S", 0.05)
+    loop, (pipe, writer), (terminal, program) = Loop(lambda error: pytest.fail(repr(error))), os.pipe(), os.openpty()
+    (log := tmp_path / "log").touch()
+    options: dict[str, object] = {"path": str(log), "max_bytes": 1 << 20, "max_files": 1, "journal": {}}
+    pump = LogPump(loop, pipes, [pipe], options, has_terminal=has_terminal)
+    if has_terminal:
+        pump.follow_terminal(terminal)
+    written = []
+
+    def has_logged(text: str) -> bool:
+        return "".join(json.loads(line)["log"] for line in log.read_text().splitlines()).replace("\r\n", "\n") == text
+
+    def write(text: str) -> None:
+        written.append(text)
+        os.write(program if has_terminal else writer, text.encode())
+
+    def has_logged_progress() -> bool:
+        write("\r50%")
+        return b"50%" in entries[-1]
+
+    try:
+        write("waiting...\r")
+        _run_until(loop, lambda: has_logged("waiting...\r"))
+        _run_until(loop, lambda: not any(timer.action for *_, timer in loop._timers))
+        _run_until(loop, has_logged_progress)
+        write(" done\n")
+        _run_until(loop, lambda: has_logged("".join(written)))
+    finally:
+        pump.finish()
+        loop.close()
+        for fd in (terminal, program, writer):
+            os.close(fd)
+    assert has_logged("".join(written))
+    assert [b"PARTIAL" in entry for entry in entries] == [True] * (len(entries) - 1) + [False]
 
 
 def test_log_rotation_keeps_order(tmp_path: Path) -> None:

@@ -6,6 +6,8 @@ import { useEffect, useMemo, useState } from "./vendor/preact.js";
 
 /** How many log lines the browser keeps. It matches the gateway's `WEB_UI_LOG_LINES`. */
 export const KEPT = 2000;
+/** An unfinished line stops growing at this length, and continues in a new row. */
+const LONGEST_JOINED = 4000;
 const DRAW_MS = 250;
 const RETRY_MS = 3000;
 const FINAL_ERRORS = ["NotFound", "PermissionDenied", "InvalidArgument"];
@@ -20,7 +22,14 @@ function levelOf(text) {
 }
 
 const identity = (line) => `${line.task} ${line.at} ${line.text}`;
+const sourceOf = (line) => `${line.task} ${line.stream}`;
 let lastKey = 0;
+
+/** Prepares a received line for display. `raw` keeps the text as it was written, to which a later part may be added. */
+function toRow(line, raw = line.text ?? "") {
+  const text = plain(raw.replace(/\r+$/, ""));
+  return { ...line, raw, text, level: levelOf(text), key: ++lastKey };
+}
 
 /** A buffer of the newest log lines in order of time, with the state needed to resume the `logs` call. */
 class LineBuffer {
@@ -34,6 +43,8 @@ class LineBuffer {
   overlap = 0;
   /** How many duplicates of each buffered line a resumed call will send. They are dropped on arrival. */
   repeats = new Map();
+  /** The rows whose line has not ended yet, by task and stream, as `{row, isResent}`. A new call resends the start. */
+  unfinished = new Map();
   /** Whether a search has just ended, and a call that follows new matches must start next. */
   followsNext = false;
 
@@ -50,6 +61,7 @@ class LineBuffer {
     if (!this.followsNext) Object.assign(this, { silent: {}, gaps: {}, isSearching: Boolean(this.search) });
     Object.assign(this, { repeats: new Map(), ended: false, followsNext: false });
     for (const id of this.lines.map(identity)) this.repeats.set(id, (this.repeats.get(id) ?? 0) + 1);
+    for (const start of this.unfinished.values()) start.isResent = true;
     if (this.isSearching) return { ...this.search, tail: KEPT, once: true };
     if (this.search) {
       return { ...this.search, tail: KEPT, since: Math.max(this.search.since, this.started - this.overlap) };
@@ -67,14 +79,40 @@ class LineBuffer {
       Object.assign(this, { isSearching: false, ended: false });
     }
     const fresh = [];
+    const replaced = new Set();
     for (const line of lines) {
-      const text = plain(line.text ?? "");
-      const id = identity({ ...line, text });
-      if (this.repeats.get(id)) this.repeats.set(id, this.repeats.get(id) - 1);
-      else fresh.push({ ...line, text, level: levelOf(text), key: ++lastKey });
+      let row = toRow(line);
+      const id = identity(row);
+      if (this.repeats.get(id)) {
+        this.repeats.set(id, this.repeats.get(id) - 1);
+        row = line.unfinished ? (this.lines.findLast((each) => identity(each) === id) ?? row) : row;
+        this.takeStart(line);
+      } else {
+        const start = this.takeStart(line);
+        if (start) {
+          const hasStart = start.isResent && row.raw.startsWith(start.row.raw);
+          row = hasStart ? row : toRow(line, start.row.raw + row.raw);
+          replaced.add(start.row);
+        }
+        fresh.push(row);
+      }
+      const mayGrow = line.unfinished && row.raw.length < LONGEST_JOINED;
+      if (mayGrow) this.unfinished.set(sourceOf(line), { row, isResent: false });
     }
     if (!this.isSearching) for (const line of fresh) this.skipped += line.skipped ?? 0;
-    if (fresh.length) this.lines = [...this.lines, ...fresh].sort((a, b) => a.at - b.at).slice(-KEPT);
+    if (!fresh.length) return;
+    const all = [...this.lines, ...fresh].filter((row) => !replaced.has(row));
+    this.lines = all.sort((a, b) => a.at - b.at).slice(-KEPT);
+  }
+
+  /** Returns and forgets the entry of `unfinished` that a received line continues, if there is one. */
+  takeStart(line) {
+    // The end of an unfinished line may be among skipped lines.
+    if (line.skipped) this.unfinished.clear();
+    const start = this.unfinished.get(sourceOf(line));
+    if (!start || line.at < start.row.at) return null;
+    this.unfinished.delete(sourceOf(line));
+    return start;
   }
 }
 

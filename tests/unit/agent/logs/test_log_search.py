@@ -122,6 +122,32 @@ def test_a_followed_search_waits_for_the_rest_of_a_line(tmp_path: Path) -> None:
     reader.close()
 
 
+@pytest.mark.parametrize("text", ["waiting", "the lock", "failed"])
+def test_a_search_finds_the_whole_of_a_line_that_was_written_with_pauses(tmp_path: Path, text: str) -> None:
+    """The line has the time of its end, so a search for recent lines finds it too."""
+    parts = [*records(b"waiting for the"), *records(b"other\n", 1, "stderr"), *records(b" lock: failed\n", 60)]
+    write(tmp_path / "log", [*records(b"first\n"), *parts, *records(b"last\n", 61)])
+    assert found(tmp_path / "log", grep=text, since_unix_ms=(START_S + 30) * 1000) == [b"waiting for the lock: failed\n"]
+
+
+@pytest.mark.parametrize("text", ["", "lock"])
+def test_a_follower_gets_an_unfinished_line_beside_a_busy_stream(tmp_path: Path, text: str) -> None:
+    """It later gets the rest of the line, even if only the start has the search text."""
+    path = tmp_path / "log"
+    write(path, records(b"lock 1\n"))
+    selection = Selection(LogReader(path), options(grep=text, stdout=True))
+
+    def after(output: bytes) -> list[bytes]:
+        write(path, [*records(output), *records(b"noise\n", stream="stderr")])
+        return [entry.line for entry in (*selection.fresh(), *selection.unfinished(may_continue=True)) if entry]
+
+    assert after(b"lock 2...") + after(b"") == [b"lock 1\n", b"lock 2..."]
+    assert after(b"...") + after(b"") == [b"..."]
+    assert after(b" done\nlock 3\n") == [b" done\n", b"lock 3\n"]
+    assert after(b"other\n") == ([] if text else [b"other\n"])
+    selection.close()
+
+
 def test_a_rotation_under_way_hides_no_file(tmp_path: Path) -> None:
     """Between two renames, a number is missing."""
     for name in ("log.3", "log.2", "log"):
