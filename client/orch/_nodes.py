@@ -81,8 +81,8 @@ class Nodes(Objects[Node]):
         """Returns the recent history of the nodes' CPU, memory and disk usage, including that of finished tasks.
 
         Args:
-            span_ms: how far to look back, at most a day. The length of a step is a multiple of 10 seconds, or of 5
-                minutes if the span exceeds an hour.
+            span_ms: how far to look back, at most a week. The length of a step is a multiple of 10 seconds, of 5
+                minutes if the span exceeds an hour, or of an hour if it exceeds a day.
             steps: the maximum number of steps in each time series. 0 returns only the latest readings.
             by: with ``service``, also return a curve for each service on each node; with ``task``, for each task.
             node: the name or ID of one node. By default, all ready nodes are asked.

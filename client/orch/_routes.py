@@ -212,8 +212,8 @@ class Routes:
 
         Args:
             service_id: the service's ID.
-            span_ms: how far to look back, at most a day. The length of a step is a multiple of 10 seconds, or of 5
-                minutes if the span exceeds an hour.
+            span_ms: how far to look back, at most a week. The length of a step is a multiple of 10 seconds, of 5
+                minutes if the span exceeds an hour, or of an hour if it exceeds a day.
             steps: the maximum number of steps in each time series.
             wait_ms: a shorter timeout for slow nodes than other calls have, or 0 for the usual timeout.
         """

@@ -10,7 +10,7 @@ from typing import Final
 
 from orch._connection.connection import Connection
 from orch._node_calls import ask_nodes
-from orch_model.usage import COLUMNS, REQUEST_COLUMNS, RESPONSE_BOUNDS_MS, request_columns, unpack
+from orch_model.usage import COLUMNS, REQUEST_COLUMNS, RESOLUTIONS, RESPONSE_BOUNDS_MS, request_columns, unpack
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, UsageCall, UsageSeries
 from orch_support.clock import now_unix_ms
@@ -103,8 +103,8 @@ def _fit_steps(call: UsageCall, span_ms: int) -> int:
     Returns:
         The time up to which the nodes have recorded data, in Unix milliseconds.
     """
-    span_ms = min(max(span_ms, 1), defaults.USAGE_COARSE_KEPT_MS)
-    unit_ms = defaults.USAGE_FINE_STEP_MS if span_ms <= defaults.USAGE_FINE_KEPT_MS else defaults.USAGE_COARSE_STEP_MS
+    span_ms = min(max(span_ms, 1), defaults.USAGE_HOURLY_KEPT_MS)
+    unit_ms = next(step_ms for step_ms, kept_ms in RESOLUTIONS if span_ms <= kept_ms)
     call.step_ms = math.ceil(span_ms / (max(call.steps, 1) * unit_ms)) * unit_ms
     call.steps = min(call.steps, math.ceil(span_ms / call.step_ms))
     recorded_until = (now_unix_ms() - _SAMPLING_MS) // defaults.USAGE_FINE_STEP_MS * defaults.USAGE_FINE_STEP_MS

@@ -11,8 +11,15 @@ from array import array
 from collections.abc import Iterable
 from typing import Final
 
+from orch_proto import defaults
 from orch_proto.node_pb2 import UsageSeries
 
+#: The resolutions at which a node keeps its history, finest first: the length of a step and the retention, in ms.
+RESOLUTIONS: Final = (
+    (defaults.USAGE_FINE_STEP_MS, defaults.USAGE_FINE_KEPT_MS),
+    (defaults.USAGE_COARSE_STEP_MS, defaults.USAGE_COARSE_KEPT_MS),
+    (defaults.USAGE_HOURLY_STEP_MS, defaults.USAGE_HOURLY_KEPT_MS),
+)
 #: The fields of `UsageSeries` that have a value for each step.
 COLUMNS: Final = ("cpu", "cpu_peak", "memory", "disk")
 VALUE_BYTES: Final = 4

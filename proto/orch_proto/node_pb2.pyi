@@ -1303,8 +1303,8 @@ class UsageCall(_message.Message):
     ONLY_CPU_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
-    """The start of the period and the length of each step. Both must be multiples of 10 seconds, or of 5 minutes to reach
-    back more than an hour.
+    """The start of the period and the length of each step. Both must be multiples of 10 seconds, of 5 minutes to reach
+    back more than an hour, or of an hour to reach back more than a day.
     """
     step_ms: _builtins.int
     steps: _builtins.int
@@ -1461,6 +1461,7 @@ class UsageResult(_message.Message):
     SERIES_FIELD_NUMBER: _builtins.int
     DISK_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     COUNTS_REQUESTS_FIELD_NUMBER: _builtins.int
+    HOURLY_SERIES_FIELD_NUMBER: _builtins.int
     disk_size_bytes: _builtins.int
     counts_requests: _builtins.bool
     """True in every answer to DETAIL_REQUESTS, because clients of version 0.2.0 treat an answer without it as an error."""
@@ -1468,6 +1469,10 @@ class UsageResult(_message.Message):
     def node(self) -> Global___UsageSeries: ...
     @_builtins.property
     def series(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageSeries]: ...
+    @_builtins.property
+    def hourly_series(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageSeries]:
+        """Only in a saved history, where `series` has a fine and a coarse series for each subject: its hourly series."""
+
     def __init__(
         self,
         *,
@@ -1475,10 +1480,11 @@ class UsageResult(_message.Message):
         series: _abc.Iterable[Global___UsageSeries] | None = ...,
         disk_size_bytes: _builtins.int = ...,
         counts_requests: _builtins.bool = ...,
+        hourly_series: _abc.Iterable[Global___UsageSeries] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_requests", b"counts_requests", "disk_size_bytes", b"disk_size_bytes", "node", b"node", "series", b"series"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_requests", b"counts_requests", "disk_size_bytes", b"disk_size_bytes", "hourly_series", b"hourly_series", "node", b"node", "series", b"series"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

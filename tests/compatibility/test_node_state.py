@@ -122,14 +122,17 @@ def test_history_of_usage(release: Release, worker: Path) -> None:
     history, now_ms = UsageHistory(), release.expected["unix_ms"] // 10_000 * 10_000
     history.load((worker / "state/usage/history").read_bytes())
     assert any(history.answer(UsageCall(since_unix_ms=now_ms - 600_000, step_ms=10_000, steps=60), now_ms).node.memory)
+    week = UsageCall(since_unix_ms=(now_ms // 3_600_000 - 167) * 3_600_000, step_ms=3_600_000, steps=168)
+    assert any(history.answer(week, now_ms).node.memory)
 
 
 def test_history_of_requests(release: Release, worker: Path) -> None:
     """The node still knows the request that it has passed on."""
     history, now_ms = RequestHistory(), release.expected["unix_ms"] // 10_000 * 10_000
     history.load((worker / "state/usage/requests").read_bytes())
-    call = partial(UsageCall, since_unix_ms=now_ms - 1_200_000, step_ms=10_000, steps=120)
-    assert any(history.answer(call(service_id=each)).series for each in release.expected["objects"]["Service"])
+    for step_ms in (10_000, 3_600_000):
+        call = partial(UsageCall, since_unix_ms=(now_ms // step_ms - 120) * step_ms, step_ms=step_ms, steps=121)
+        assert any(history.answer(call(service_id=each)).series for each in release.expected["objects"]["Service"])
 
 
 @pytest.mark.needs("root")

@@ -7,7 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from orch_agent.observability.usage_tiers import Tier, new_tiers, select_steps
+from orch_agent.observability.usage_tiers import (
+    Tier,
+    fill_hourly_tier,
+    new_tiers,
+    parse_tiers,
+    select_steps,
+    serialise_tiers,
+)
 from orch_model.usage import REQUEST_COLUMNS, pack, request_columns
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
@@ -17,8 +24,7 @@ class RequestHistory:
     """Keeps a time series of request counts for each service, and answers queries about it. Not thread-safe."""
 
     def __init__(self) -> None:
-        #: The fine and coarse time series of each service, by service ID. The service with the latest request comes
-        #: last.
+        #: The time series of each service, by service ID. The service with the latest request comes last.
         self._tiers: dict[str, list[Tier]] = {}
 
     def record(self, at_unix_ms: int, services: Mapping[str, Sequence[int]]) -> None:
@@ -56,8 +62,9 @@ class RequestHistory:
 
     def dump(self) -> bytes:
         """Serialises the history for saving, as a `UsageResult` with a series for each resolution of each service."""
-        series = (_series(key, tier.first, tier.columns) for key, tiers in self._tiers.items() for tier in tiers)
-        return UsageResult(series=series).SerializeToString()
+        return serialise_tiers(
+            [_series(key, tier.first, tier.columns) for tier in tiers] for key, tiers in self._tiers.items()
+        )
 
     def load(self, data: bytes) -> None:
         """Restores the request history from the bytes that `dump` returned.
@@ -65,13 +72,13 @@ class RequestHistory:
         Raises:
             DecodeError, ValueError: the data is damaged. Nothing is restored.
         """
-        saved = UsageResult.FromString(data).series
         restored = {}
-        for pair in zip(saved[::2], saved[1::2], strict=True):
-            tiers = restored[pair[0].service_id] = new_tiers(REQUEST_COLUMNS)
-            for tier, series in zip(tiers, pair, strict=True):
+        for saved in parse_tiers(data):
+            tiers = restored[saved[0].service_id] = new_tiers(REQUEST_COLUMNS)
+            for tier, series in zip(tiers, saved, strict=False):
                 tier.first = series.first_step
                 tier.columns = request_columns(series)
+            fill_hourly_tier(tiers, REQUEST_COLUMNS)
         self._tiers |= restored
 
 

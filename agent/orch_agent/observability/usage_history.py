@@ -1,16 +1,23 @@
 """The history of the CPU and memory usage of a node, its services and its tasks.
 
-It covers the last hour at a fine resolution, and the last day at a coarse one.
+It covers the last hour at a fine resolution, the last day at a coarse one, and the last week by the hour.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from orch_agent.observability.usage_tiers import Tier, new_tiers, select_steps
+from orch_agent.observability.usage_tiers import (
+    Tier,
+    fill_hourly_tier,
+    new_tiers,
+    parse_tiers,
+    select_steps,
+    serialise_tiers,
+)
 from orch_model.usage import COLUMNS, pack, unpack
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
@@ -35,7 +42,7 @@ class _Track:
     """The usage history of one subject: the whole node, all tasks of a service on the node, or a single task."""
 
     about: UsageSeries
-    #: The fine and coarse time series, each with the `COLUMNS`. The first column has the sum of each step's CPU
+    #: The time series of each resolution, each with the `COLUMNS`. The first column has the sum of each step's CPU
     #: readings, and the other columns have peak values.
     tiers: list[Tier] = field(default_factory=list)
 
@@ -71,6 +78,14 @@ class _Track:
             return series
         for name, column in zip(COLUMNS[1:], tier.columns[1:], strict=False):
             setattr(series, name, pack(max(column[part], default=0) for part in parts))
+        return series
+
+    def saved_series(self, tier: Tier) -> UsageSeries:
+        """Returns all that one of this track's tiers has stored."""
+        series = UsageSeries(first_step=tier.first)
+        series.MergeFrom(self.about)
+        for name, column in zip(COLUMNS, tier.columns, strict=False):
+            setattr(series, name, pack(column))
         return series
 
 
@@ -171,14 +186,7 @@ class UsageHistory:
 
     def dump(self) -> bytes:
         """Serialises the history for saving, as a `UsageResult` with a series for each resolution of each track."""
-        saved = UsageResult()
-        for track in self._tracks.values():
-            for tier in track.tiers:
-                series = saved.series.add(first_step=tier.first)
-                series.MergeFrom(track.about)
-                for name, column in zip(COLUMNS, tier.columns, strict=False):
-                    setattr(series, name, pack(column))
-        return saved.SerializeToString()
+        return serialise_tiers([track.saved_series(tier) for tier in track.tiers] for track in self._tracks.values())
 
     def load(self, data: bytes) -> None:
         """Restores the usage history from the bytes that `dump` returned.
@@ -186,13 +194,13 @@ class UsageHistory:
         Raises:
             DecodeError, ValueError: the data is damaged. Nothing is restored.
         """
-        saved: Sequence[UsageSeries] = UsageResult.FromString(data).series
         tracks = {}
-        for pair in zip(saved[::2], saved[1::2], strict=True):
-            track = tracks[pair[0].service_id, pair[0].task_id] = _Track(_about(pair[0]))
-            for tier, series in zip(track.tiers, pair, strict=True):
+        for saved in parse_tiers(data):
+            track = tracks[saved[0].service_id, saved[0].task_id] = _Track(_about(saved[0]))
+            for tier, series in zip(track.tiers, saved, strict=False):
                 tier.first = series.first_step
                 tier.columns = [unpack(getattr(series, name)) for name in COLUMNS[: len(tier.columns)]]
+            fill_hourly_tier(track.tiers, summed_columns=1)
         self._tracks |= tracks
 
 

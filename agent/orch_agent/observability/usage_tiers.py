@@ -1,14 +1,14 @@
-"""Stores time series at two resolutions, called tiers: a fine one for an hour, and a coarse one for a day."""
+"""Stores time series at three resolutions, called tiers: fine for an hour, coarse for a day, and hourly for a week."""
 
 from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from orch_proto import defaults
-from orch_proto.node_pb2 import UsageCall
+from orch_model.usage import RESOLUTIONS
+from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
 
 
 @dataclass
@@ -46,24 +46,58 @@ class Tier:
 
 
 def new_tiers(columns: int) -> list[Tier]:
-    """Returns an empty fine tier and an empty coarse tier, each with this number of columns."""
-    resolutions = (
-        (defaults.USAGE_FINE_STEP_MS, defaults.USAGE_FINE_KEPT_MS),
-        (defaults.USAGE_COARSE_STEP_MS, defaults.USAGE_COARSE_KEPT_MS),
-    )
-    return [Tier(step_ms, kept_ms, [array("f") for _ in range(columns)]) for step_ms, kept_ms in resolutions]
+    """Returns an empty tier for each resolution, finest first, each with this number of columns."""
+    return [Tier(step_ms, kept_ms, [array("f") for _ in range(columns)]) for step_ms, kept_ms in RESOLUTIONS]
+
+
+def serialise_tiers(subjects: Iterable[Sequence[UsageSeries]]) -> bytes:
+    """Serialises a history for saving. Each subject, such as a task, has one series for each of its tiers.
+
+    The hourly series have a field of their own, so that orch 0.2.0 can read the rest if an upgrade is undone.
+    """
+    saved = UsageResult()
+    for fine, coarse, hourly in subjects:
+        saved.series.extend([fine, coarse])
+        saved.hourly_series.append(hourly)
+    return saved.SerializeToString()
+
+
+def parse_tiers(data: bytes) -> list[tuple[UsageSeries, ...]]:
+    """Returns the series of each subject from the bytes of `serialise_tiers`. orch 0.2.0 saved no hourly series.
+
+    Raises:
+        DecodeError, ValueError: the data is damaged.
+    """
+    saved = UsageResult.FromString(data)
+    by_tier: list[Sequence[UsageSeries]] = [saved.series[::2], saved.series[1::2]]
+    if saved.hourly_series:
+        by_tier.append(saved.hourly_series)
+    return list(zip(*by_tier, strict=True))
+
+
+def fill_hourly_tier(tiers: Sequence[Tier], summed_columns: int) -> None:
+    """Fills an empty hourly tier from the coarse one, for a history that orch 0.2.0 has saved.
+
+    The first `summed_columns` columns have sums, and the others have peaks.
+    """
+    _, coarse, hourly = tiers
+    if hourly.columns[0]:
+        return
+    for step, values in enumerate(zip(*coarse.columns, strict=True), coarse.first):
+        hourly.advance(step * coarse.step_ms)
+        for index, (column, value) in enumerate(zip(hourly.columns, values, strict=True)):
+            column[-1] = column[-1] + value if index < summed_columns else max(column[-1], value)
 
 
 def select_steps(tiers: Sequence[Tier], call: UsageCall) -> tuple[Tier, range, list[slice]]:
     """Maps the time steps that a usage query asks for to the stored data.
 
     Returns:
-        The tier to read, which is the coarse one if the query is aligned to it; the indexes of the query's steps for
+        The tier to read, which is the coarsest one that the query is aligned to; the indexes of the query's steps for
         which that tier has data; and, for each of these steps, the slice of a column that it covers.
     """
-    fine, coarse = tiers
-    fits_coarse = call.step_ms % coarse.step_ms == 0 and call.since_unix_ms % coarse.step_ms == 0
-    tier = coarse if fits_coarse else fine
+    aligned = [tier for tier in tiers if call.step_ms % tier.step_ms == 0 and call.since_unix_ms % tier.step_ms == 0]
+    tier = aligned[-1] if aligned else tiers[0]
     # A requested step covers `width` values of a column, and the first one begins at the index `offset`.
     width = max(call.step_ms // tier.step_ms, 1)
     offset = call.since_unix_ms // tier.step_ms - tier.first

@@ -265,8 +265,14 @@ USAGE_COARSE_STEP_MS: Final = _group.add(
 USAGE_COARSE_KEPT_MS: Final = _group.add(
     "retention of older resource usage", 86_400_000, "ms", "limit", "covers last night"
 )
+USAGE_HOURLY_STEP_MS: Final = _group.add(
+    "resolution of the oldest resource usage", 3_600_000, "ms", "default", "2 kB for each task"
+)
+USAGE_HOURLY_KEPT_MS: Final = _group.add(
+    "retention of the oldest resource usage", 7 * 86_400_000, "ms", "limit", "as long as a node keeps logs"
+)
 USAGE_FINISHED_SERIES: Final = _group.add(
-    "finished tasks and services in a node's history of usage", 500, "count", "limit", "at most 4 MB"
+    "finished tasks and services in a node's history of usage", 500, "count", "limit", "at most 7 MB"
 )
 USAGE_STEPS: Final = _group.add(
     "data points in a query for resource usage", 360, "count", "limit", "an hour at full resolution"

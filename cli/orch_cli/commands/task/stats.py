@@ -18,11 +18,12 @@ from orch_cli.output.listing import Column, Listing, add_list_options, print_lis
 from orch_cli.output.units import format_ago, format_memory, format_size
 from orch_model.name_resolution import Names, best_matches
 from orch_model.templates.placeholders import container_id, slot_name
+from orch_proto import defaults
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.clock import now_unix_ms
-from orch_support.text import natural_key
+from orch_support.text import format_duration, natural_key
 
 
 class _Sample(NamedTuple):
@@ -108,7 +109,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--stack", default="", metavar="NAME", help="show only the tasks of this stack")
     parser.add_argument("--no-stream", action="store_true", help="print one sample and exit")
     parser.add_argument(
-        "--since", default="", metavar="TIME", help="show averages and peaks since this time, such as 1h (at most 24h)"
+        "--since", default="", metavar="TIME", help="show averages and peaks since this time, such as 1h (at most 7d)"
     )
     add_list_options(parser, no_trunc=True)
 
@@ -116,6 +117,9 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 async def _run(arguments: argparse.Namespace) -> int:
     if arguments.since:
         span_ms = now_unix_ms() - parse_time(arguments.since)
+        if span_ms > defaults.USAGE_HOURLY_KEPT_MS:
+            kept = format_duration(defaults.USAGE_HOURLY_KEPT_MS / 1000)
+            warn(f"nodes keep their usage for {kept}, so this shows only the last {kept}")
         async with connect(arguments) as cluster:
             print_listing(_PAST_COLUMNS, await _past_rows(cluster, span_ms, arguments), arguments)
         return EXIT_OK

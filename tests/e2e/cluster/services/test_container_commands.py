@@ -161,6 +161,10 @@ def test_past_usage_outlasts_the_task_and_orchd(clean: Playground) -> None:
     clean.orch("stack", "rm", "past")
     clean.restart_daemon()
     assert wait_for(rows, "the node answers again", 60)["past_eater.1"][1] == "16MiB"
+    week, month = (clean.orch("stats", "--since", since) for since in ("7d", "30d"))
+    assert "past_eater.1" in week.stdout
+    assert "past_eater.1" in month.stdout
+    assert ("7 days" in week.stderr, "7 days" in month.stderr) == (False, True)
 
 
 def test_an_oom_kill_is_reported(clean: Playground) -> None:

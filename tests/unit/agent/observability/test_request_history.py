@@ -1,4 +1,4 @@
-"""A node's history of requests keeps exact counts for a day, in bounded memory and across restarts."""
+"""A node's history of requests keeps exact counts for a week, in bounded memory and across restarts."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ START = 1_800_000_000_000
 
 
 def totals(history: RequestHistory, service: str) -> list[float]:
-    result = history.answer(UsageCall(service_id=service, since_unix_ms=START, step_ms=HOUR, steps=24))
+    result = history.answer(UsageCall(service_id=service, since_unix_ms=START, step_ms=HOUR, steps=168))
     return [sum(column) for series in result.series for column in request_columns(series)]
 
 
 def test_counts_survive_a_quiet_night_and_a_restart() -> None:
-    """A service that has had no request for a day takes no room."""
+    """A service that has had no request for a week takes no room."""
     history, restored = RequestHistory(), RequestHistory()
     for step in range(40):
         history.record(START + step * 10_000, {"web": counts(3, 1, 50)})
@@ -26,7 +26,10 @@ def test_counts_survive_a_quiet_night_and_a_restart() -> None:
     restored.load(history.dump())
     restored.record(START + 9 * HOUR, {"web": counts(1, 0, 50)})
     assert totals(restored, "web") == counts(121, 40, 50)
-    restored.record(START + 34 * HOUR, {"web": counts(0, 0, 50)})
+    restored.record(START + 167 * HOUR, {"web": counts(0, 0, 50)})
+    history.load(restored.dump())
+    assert totals(history, "web") == counts(121, 40, 50)
+    restored.record(START + 180 * HOUR, {"web": counts(0, 0, 50)})
     assert not restored.dump()
 
 

@@ -57,6 +57,32 @@ def test_longer_steps_keep_the_average_and_the_peaks() -> None:
     assert list(unpack(ask(history, START + HOUR, STEP, 360).series[0].memory)) == [100] * 360
 
 
+def test_a_week_outlasts_daily_releases_and_restarts() -> None:
+    """The service and its replaced tasks keep their peaks, and the saved history stops growing after a week."""
+    history, sizes = UsageHistory(), []
+    for day in range(10):
+        for hour in range(24):
+            readings = [(task(f"day{day}"), Reading(1, 900 if (day, hour) == (3, 5) else 100))]
+            history.record(START + (24 * day + hour) * HOUR, NODE, readings)
+        saved, history = history.dump(), UsageHistory()
+        history.load(saved)
+        sizes.append(len(saved))
+    (service,) = ask(history, START + 72 * HOUR, HOUR, 168, SERVICES).series
+    assert list(unpack(service.memory)) == [100] * 5 + [900] + [100] * 162
+    peaks = {each.task_id: max(unpack(each.memory)) for each in ask(history, START + 72 * HOUR, 168 * HOUR, 1).series}
+    assert peaks == {"day3": 900} | {f"day{day}": 100 for day in range(4, 10)}
+    assert sizes[-1] == sizes[-2]
+
+
+def test_a_history_without_hourly_series_keeps_its_day() -> None:
+    """orch 0.2.0 saved none. They are derived from the steps of five minutes, with the same averages and peaks."""
+    history, restored = UsageHistory(), UsageHistory()
+    for step in range(500):
+        history.record(START + step * STEP, NODE, [(task("a"), Reading(step % 7, step))])
+    restored.load(UsageResult(series=UsageResult.FromString(history.dump()).series).SerializeToString())
+    assert restored.dump() == history.dump()
+
+
 def test_a_service_is_the_sum_of_the_tasks_that_ran_at_the_same_time() -> None:
     """Thirty tasks that follow each other do not look like thirty replicas."""
     history = UsageHistory()
@@ -82,7 +108,7 @@ def test_a_memory_kill_ends_at_the_limit() -> None:
 
 
 def test_a_crash_loop_displaces_only_its_own_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The number of series is bounded, and after a day nothing is left."""
+    """The number of series is bounded, and after a week nothing is left."""
     monkeypatch.setattr(defaults, "USAGE_FINISHED_SERIES", 10)
     history = UsageHistory()
     history.record(START, NODE, [(task("rare", "db"), Reading(1, 1))])
@@ -90,7 +116,7 @@ def test_a_crash_loop_displaces_only_its_own_tasks(monkeypatch: pytest.MonkeyPat
         history.record(START + step * STEP, NODE, [(task(f"loop{step}"), Reading(1, 1))])
     kept = {series.task_id for series in ask(history, START, STEP, 100).series}
     assert kept == {"rare", *(f"loop{step}" for step in range(91, 100))}
-    history.record(START + 25 * HOUR, NODE, [])
+    history.record(START + 171 * HOUR, NODE, [])
     assert len(history.dump()) < 200
 
 
@@ -107,7 +133,7 @@ def test_the_history_survives_a_restart_but_is_not_current() -> None:
 @given(
     st.lists(st.sampled_from([STEP, STEP, 0, -STEP, -2 * HOUR, COARSE, 9000 * HOUR]), max_size=12),
     st.integers(-2 * HOUR, HOUR),
-    st.sampled_from([0, 1, STEP, 3 * STEP, COARSE, 24 * HOUR]),
+    st.sampled_from([0, 1, STEP, 3 * STEP, COARSE, HOUR, 168 * HOUR]),
     st.integers(0, defaults.USAGE_STEPS),
 )
 def test_any_clock_and_call_give_a_valid_answer(jumps: list[int], since: int, step: int, steps: int) -> None:
@@ -129,7 +155,7 @@ def test_impossible_figures_are_refused(data: bytes) -> None:
 
 
 def test_the_history_is_on_the_disk_before_it_replaces_the_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a power cut leaves an empty file, and the whole day is lost."""
+    """Otherwise a power cut leaves an empty file, and the whole week is lost."""
     file, was_replaced = tmp_path / "history", []
     monkeypatch.setattr(os, "fsync", lambda _: was_replaced.append(file.exists()))
     UsageRecorder(cast("Any", None), {}, tmp_path, no_requests)._save()
