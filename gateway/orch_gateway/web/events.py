@@ -28,7 +28,7 @@ _RELEASES: Final = {
     "canary promoted": "promotion",
     "rollback started": "rollback",
 }
-_RELEASES_KEPT: Final = 50
+_RELEASES_KEPT: Final = 200
 
 
 async def _events(call: Call) -> AsyncGenerator[Json]:
@@ -63,12 +63,12 @@ async def _events(call: Call) -> AsyncGenerator[Json]:
 
 
 async def _releases(call: Call) -> AsyncGenerator[Json]:
-    """Yields a service's releases, restarts and rollbacks of the last day, for the marks on its charts.
+    """Yields a service's releases, restarts and rollbacks of the last week, for the marks on its charts.
 
     The whole list is yielded again, oldest first, whenever an entry is added.
     """
     service_id = await visible_id(call, "service")
-    since_ms = now_unix_ms() - defaults.USAGE_COARSE_KEPT_MS
+    since_ms = now_unix_ms() - defaults.USAGE_HOURLY_KEPT_MS
     releases: deque[Json] = deque(maxlen=_RELEASES_KEPT)
     # Filter by both: events are indexed by the service's name, and the ID excludes the events of its tasks.
     name = call.feed.snapshot().services_and_containers[service_id].spec.annotations.name

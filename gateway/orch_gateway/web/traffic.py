@@ -32,15 +32,15 @@ def _revisions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
     """
     service = snapshot.services[route.service_id]
     tasks = snapshot.tasks_by_service[route.service_id]
-    tags = {task.spec_version: image_tag(task.spec.container.image) for task in tasks}
-    if len(set(tags.values())) == 1:  # identical tags would not tell the revisions apart
-        tags.clear()
+    images = {task.spec_version: f", image {image_tag(task.spec.container.image)}" for task in tasks}
+    if len(set(images.values())) == 1:  # identical tags would not tell the revisions apart
+        images.clear()
     live = {task.spec_version for task in tasks if is_on_node(task)}
     roles = {service.spec_version: "canary" if has_canary(service) else "current"}
     return [
         {
             "number": number,
-            "name": f"{roles.get(number, 'earlier')} revision {tags.get(number, '')}".strip(),
+            "name": f"{roles.get(number, 'earlier')} revision{images.get(number, '')}",
             **_counts(traffic),
         }
         for number, traffic in sorted(route.revisions.items(), reverse=True)
@@ -97,6 +97,7 @@ async def _read_chart(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -
         "steps": len(starts),
         "requests": rates(found.requests),
         "errors": rates(found.failures),
+        "errorCounts": list(map(round, found.failures)),
         "median": times(0.5),
         "slow": times(0.95),
         "longest": RESPONSE_BOUNDS_MS[-2],

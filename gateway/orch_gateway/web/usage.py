@@ -181,7 +181,29 @@ async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int)
         recent = [_lane(curve) for curve in reversed(curves)]
         lanes = list(dict.fromkeys(lanes + recent))[:_LANES]
     shown = [curve for curve in curves if _lane(curve) in lanes][-_LINES:]
-    return _chart(usage, list(map(_task_line, shown))) | {"lanes": lanes, "hidden": max(len(failures) - _LANES, 0)}
+    lines = list(map(_task_line, shown))
+    if span_ms > _HOUR_MS:
+        lines += await _earlier_total(feed, service_id, span_ms, wait_ms, usage.since_unix_ms, shown)
+    return _chart(usage, lines) | {"lanes": lanes, "hidden": max(len(failures) - _LANES, 0)}
+
+
+async def _earlier_total(
+    feed: Feed, service_id: str, span_ms: int, wait_ms: int, since_unix_ms: int, shown: Sequence[UsageCurve]
+) -> list[Json]:
+    """Returns a line with a service's total usage before the first of the `shown` tasks, if it had any.
+
+    A service that is often released, or a scheduled job, has more tasks in a week than a node keeps or a chart can
+    show. Its total is always kept.
+    """
+    first_ms = min((curve.about.since_unix_ms for curve in shown), default=now_unix_ms())
+    if first_ms <= since_unix_ms:
+        return []
+    usage = await feed.client.nodes.usage(
+        span_ms, steps=CHART_STEPS, by="service", service_id=service_id, wait_ms=wait_ms
+    )
+    steps = max(first_ms - usage.since_unix_ms, 0) // usage.step_ms
+    cpu, memory = (_sum(usage, usage.curves, column)[:steps] for column in ("cpu_peak", "memory"))
+    return [_line(0, cpu, memory, isTotal=True)] if any(memory) else []
 
 
 def _lane(curve: UsageCurve) -> int | str:
@@ -203,8 +225,8 @@ def _task_line(curve: UsageCurve) -> Json:
 
 def chart_span_ms(call: Call) -> int:
     """Returns the time span, in milliseconds, of the chart that a call asks for with `hours`."""
-    if (hours := call.integer("hours")) not in (1, 6, 24):
-        raise InvalidArgument("invalid request", "a chart shows 1, 6 or 24 hours")
+    if (hours := call.integer("hours")) not in (1, 6, 24, 168):
+        raise InvalidArgument("invalid request", "a chart shows 1, 6, 24 or 168 hours")
     return hours * _HOUR_MS
 
 

@@ -97,7 +97,7 @@ def test_a_file_is_written_edited_and_deployed(sign_in: SignIn, clean: Playgroun
     assert clean.orch("exec", "shop_web", "sh", "-c", "echo $COLOUR").stdout == "teal\n"
 
     tab.role("link", "History").click()
-    tab.role("button", "Roll back to 1").click()
+    tab.role("region", "Releases").get_by_role("button", name="Roll back to release 1").click()
     tab.confirm("Roll back")
     wait_for(lambda: [task.spec.container.env for task in clean.running("shop_web")] == [[]], "the first release")
 

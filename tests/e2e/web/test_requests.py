@@ -44,7 +44,9 @@ configs:
     content: |
       #!/bin/sh
       sleep %s
-      printf 'Status: %s\r\nContent-Length: 0\r\n\r\n'
+      status='%s'
+      echo "answered $$status" >&2
+      printf "Status: $$status\r\nContent-Length: 0\r\n\r\n"
 """
 
 
@@ -112,9 +114,17 @@ def test_a_failing_canary_shows_in_the_overview_and_in_the_chart(sign_in: SignIn
         expect(chart).to_contain_text("release 2")
         check_view(tab)
         clean.orch("stack", "rollback", "cafe")
-        expect(chart).to_contain_text("rollback to 1")
+        expect(chart).to_contain_text("rollback to release 1")
     errors = sum(count for status, count in statuses.items() if status.startswith("5"))
     wait_for(lambda: charted(tab) == (statuses.total(), errors, True), f"the chart to show {statuses}")
+
+    chart.get_by_role("button", name="7 d").click()
+    chart.get_by_role("slider").press("End")
+    expect(chart.get_by_role("link", name="Logs of")).to_be_visible()
+    check_view(tab)
+    chart.get_by_role("link", name="error").last.click()
+    expect(tab.role("combobox", "Time range")).to_have_value("Between…")
+    expect(tab.role("region", "Log lines")).to_contain_text("answered 500 Broken")  # from the task that was replaced
 
     tab.go("services/cafe_menu")
     expect(chart).to_contain_text("No requests were recorded")

@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 import orch
-from orch_agent.observability.usage_history import Reading
+from orch_agent.observability.usage_history import Reading, UsageHistory
 from orch_gateway.web import usage
 from orch_gateway.web.calls import Call
 from orch_gateway.web.feed import Feed, Feeds
 from orch_gateway.web.routes import ROUTES
+from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Task
 from orch_support.clock import now_unix_ms
@@ -28,6 +29,7 @@ from support.simulation.many_nodes import STEP_MS, SimulatedCluster
 from support.simulation.wire_agent import web_stack
 
 READER = orch.Principal("eve", orch.UserRole.READ)
+DAY_MS = 86_400_000
 
 
 @dataclass
@@ -145,5 +147,34 @@ def test_requests_add_up_over_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             quiet.requests.record(at, {service: counts(-99, 0, 5)})
             day = await pages.client.routes.history(service, 86_400_000)
             assert (sum(day.requests), day.errors["node-2"]) == (100, "the figures are not valid")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.slow
+def test_a_week_of_usage_and_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A single error of six days ago is counted, and so is the usage of tasks that the node no longer remembers."""
+    monkeypatch.setattr(usage, "_FIRST_WAIT_MS", 5000)
+    monkeypatch.setattr(usage, "_GROWTH_MS", 10**12)  # The service counts as old.
+    monkeypatch.setattr(defaults, "USAGE_FINISHED_SERIES", 2)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as pages:
+            (service,) = pages.feed.snapshot().services
+            node, now_ms = pages.cluster.nodes[0], now_unix_ms()
+            node.history = UsageHistory()
+            for days in (6, 5, 4, 3):
+                task = Task(id=f"task{days}", service_id=service, slot=1)
+                node.history.record(now_ms - days * DAY_MS, Reading(1, 1), [(task, Reading(1, days))])
+            assert node.requests
+            node.requests.record(now_ms - 6 * DAY_MS, {service: counts(9000, 1, 10)})
+
+            chart = await pages.first("traffic.chart", id=service, hours=168)
+            assert (chart["steps"], chart["step"]) == (168, 3_600_000)
+            step = (now_ms - 6 * DAY_MS - chart["since"]) // chart["step"]
+            assert (chart["requests"][step], chart["errorCounts"][step]) == (2.5, 1)
+            lines = (await pages.first("usage.chart", kind="service", id=service, hours=168))["lines"]
+            memory = {line.get("task", "total"): list(filter(None, line["memory"])) for line in lines}
+            assert [memory[name] for name in ("total", "task5", "task4", "task3")] == [[6], [5], [4], [3]]
 
     asyncio.run(scenario())

@@ -18,6 +18,16 @@ export function clock(at, withSeconds = true) {
 export const shortDate = (at) => SHORT_DATE.format(at);
 const SHORT_DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
+/** Formats a day of this or the last week: "Sat 26". */
+export const weekday = (at) => `${WEEKDAY.format(at)} ${new Date(at).getDate()}`;
+const WEEKDAY = new Intl.DateTimeFormat("en-GB", { weekday: "short" });
+
+/** A time of this or the last week, with its day unless that is today: "14:02", or "Sat 26, 14:02". */
+export function recentTime(at, withSeconds = false) {
+  const isToday = new Date(at).toDateString() === new Date().toDateString();
+  return `${isToday ? "" : `${weekday(at)}, `}${clock(at, withSeconds)}`;
+}
+
 /** A time of day, with its date unless that is today: "14:02:11", or "26 Dec 14:02". */
 export function moment(at) {
   const isToday = new Date(at).toDateString() === new Date().toDateString();

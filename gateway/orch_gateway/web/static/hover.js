@@ -30,7 +30,7 @@ export function TaskHover() {
     <b>${taskName(task)}</b> <span class="dim">on ${nodeName(task.node) ?? "no node"}</span>
     <div>
       <${Dot} look=${task.state} label="" />${task.state}${" "}
-      <span class="dim"><${Age} at=${task.ended ?? task.started ?? task.created} /> · ${task.tag}</span>
+      <span class="dim"><${Age} at=${task.ended ?? task.started ?? task.created} /> · image ${task.tag}</span>
     </div>
     <div>${taskNote(task)}</div>
   </div>`;

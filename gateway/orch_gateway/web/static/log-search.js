@@ -13,11 +13,11 @@ const unixMs = (value) => Math.max(0, new Date(value).getTime() || 0);
 
 /**
  * The input fields of a log search. When typing pauses, `onChange` gets `{grep, since, until}`, or null if all fields
- * are empty.
+ * are empty. `period` is the optional `{since, until}` to start with.
  */
-export function SearchFields({ onChange }) {
+export function SearchFields({ period, onChange }) {
   const [grep, setGrep] = useState("");
-  const [range, setRange] = useState({ name: "Any time", since: 0, until: 0 });
+  const [range, setRange] = useState(period ? { name: "Between…", ...period } : { name: "Any time", since: 0, until: 0 });
   const { name, since, until } = range;
   useEffect(() => {
     const timer = setTimeout(onChange, TYPING_MS, grep || since || until ? { grep, since, until } : null);

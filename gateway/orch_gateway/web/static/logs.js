@@ -37,15 +37,20 @@ function resolve(names, knownStack) {
   return { title, chosen, id, source: first ? { targets } : null, words: targets.join(" ") };
 }
 
-/** The logs view. `target` names a stack, a task, or comma-separated services. Without it, the user chooses. */
-export function Logs({ target, isStack }) {
+/**
+ * The logs view. `target` names a stack, a task, or comma-separated services. Without it, the user chooses.
+ * `detail` is "stack" if the target is known to be one, or the time range to start with, as "SINCE-UNTIL".
+ */
+export function Logs({ target, detail = "" }) {
+  const [, since, until] = /^(\d{13})-(\d{13})$/.exec(detail) ?? [];
+  const period = since && { since: Number(since), until: Number(until) };
   const [names, setNames] = useState(target ? target.split(",") : []);
-  const [search, setSearch] = useState(null);
+  const [search, setSearch] = useState(period ? { grep: "", ...period } : null);
   const [onlyWarnings, setOnlyWarnings] = useState(false);
   const [frozen, setFrozen] = useState(null);
   const box = useRef();
   // Remember that the name is a stack's: logs outlive their stack, and the cluster then no longer knows the name.
-  const knownStack = useRef(isStack ? target : null);
+  const knownStack = useRef(detail === "stack" ? target : null);
   const { title, chosen, id, source, words } = resolve(names, knownStack.current);
   knownStack.current = source?.stack;
   const taskCount = chosen.reduce((sum, service) => sum + service.tasks.length, 0) || 1;
@@ -79,7 +84,7 @@ export function Logs({ target, isStack }) {
 
   return html`<div class="logs">
     <${Heading} path=${source ? [["logs", link("logs")]] : []} title=${title || "Logs"}>
-      <${SearchFields} onChange=${find} />
+      <${SearchFields} period=${period} onChange=${find} />
       <${Toggle} value=${onlyWarnings} onChange=${setOnlyWarnings}>Warnings and errors<//>
       <${Toggle} value=${!frozen} onChange=${follow}>Follow<//>
     <//>
@@ -107,7 +112,7 @@ function Summary({ log, shown, frozen, words }) {
   return html`<p class="summary dim">
     <span>${count < total && `${number(count)} of `}${lineCount(total)}</span>
     ${log.isSearching && !log.error && html`<span>searching…</span>`}
-    ${isFull && html`<span class="warn">for older lines, choose an earlier time</span>`}
+    ${isFull && html`<span class="warn">for older lines, search for text or choose an earlier time</span>`}
     ${log.skipped > 0 && html`<span class="warn">${lineCount(log.skipped)} skipped to keep up</span>`}
     ${frozen && html`<span class="warn">paused${frozen !== log.lines && ", new lines are waiting"}</span>`}
     ${log.ended && html`<span>no more lines will follow</span>`}
@@ -118,6 +123,10 @@ function Summary({ log, shown, frozen, words }) {
 function NoLines({ source, log }) {
   if (!services.value.size && !source) return html`<${Empty}>There are no services yet.<//>`;
   if (!source) return html`<${Empty}>Choose a stack, or any services.<//>`;
+  if (log.lines.length === KEPT) {
+    return html`<${Empty}>There is no warning or error in the last ${lineCount(KEPT)}. To find one in earlier lines,
+      search for text, such as <q>error</q>.<//>`;
+  }
   if (log.lines.length) return html`<${Empty}>No line matches.<//>`;
   if (log.error) return null;
   if (log.isSearching) return html`<${Loading} what="the logs" />`;

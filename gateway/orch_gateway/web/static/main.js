@@ -100,7 +100,7 @@ function View() {
   if (view === "nodes") return name ? html`<${Node} key=${name} name=${name} />` : html`<${Nodes} />`;
   if (view === "volumes") return html`<${Volumes} />`;
   // The logs view rewrites the address, so recreate it after every navigation, even to the same name.
-  if (view === "logs") return html`<${Logs} key=${route.value} target=${name} isStack=${tab === "stack"} />`;
+  if (view === "logs") return html`<${Logs} key=${route.value} target=${name} detail=${tab} />`;
   if (view === "events") return html`<${Events} name=${name} />`;
   return html`<${Heading} title="There is no such view" /><p><a href="#/">Go to the overview</a></p>`;
 }

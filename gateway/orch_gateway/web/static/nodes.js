@@ -35,7 +35,7 @@ export function Nodes() {
   const [showsAll, showAll] = useState(false);
   const list = sorted(nodes).sort((a, b) => (b.state === "down") - (a.state === "down"));
   const shown = list.filter((node, index) => showsAll || index < SHOWN_NODES || stateOf(node) !== "ready");
-  const columns = ["node", "role", "state", ["tasks", "num"], "CPU", "memory", "disk", "address", "version"];
+  const columns = ["node", "role", "state", ["tasks", "num"], "CPU", "memory", "disk", "address", "orch version"];
   const row = (node) =>
     html`<${NodeRow} key=${node.id} node=${node} tasks=${placed.get(node.id) ?? []} used=${usage[node.id]} />`;
   return html`<${Heading} title="Nodes" />
@@ -122,7 +122,7 @@ function Tasks({ tasks }) {
     <td class="tag">${task.tag}</td>
     <td class="note">${task.state === "unreachable" ? html`<${Replacement} task=${task} />` : taskNote(task)}</td>
   </tr>`;
-  return html`<${Table} label="Tasks" columns=${["task", "state", "tag", ["note", "sr"]]}>${tasks.map(row)}<//>`;
+  return html`<${Table} label="Tasks" columns=${["task", "state", "image", ["note", "sr"]]}>${tasks.map(row)}<//>`;
 }
 
 /** Says whether and where a task whose node is down has been replaced. */

@@ -89,7 +89,7 @@ const hasRoutes = () => [...active.value.values()].some((service) => service.rou
 function sizeFor(room) {
   if (room < 600) return { size: "small", fixedWidth: 184 };
   if (room < (hasRoutes() ? 1150 : 1000)) return { size: "medium", fixedWidth: 330 };
-  return { size: "", fixedWidth: hasRoutes() ? 820 : 580 };
+  return { size: "", fixedWidth: hasRoutes() ? 864 : 624 };
 }
 
 /** Computes the table's layout: a column for each node, and one for tasks without a node if needed. */
@@ -132,7 +132,7 @@ function Placement() {
     <div class="tools">
       <h2 id="placement">Services and nodes</h2>
       <${Choice} label="Services to show" options=${options} value=${filter} onChange=${setFilter} />
-      <${Legend} />
+      <${Legend} hasLoadBars=${layout.isNarrow && size !== "small"} />
     </div>
     ${room > 0 && html`<ul>
       <${Headings} layout=${layout} usage=${usage.nodes} />
@@ -142,9 +142,11 @@ function Placement() {
   </section>`;
 }
 
-function Legend() {
+function Legend({ hasLoadBars }) {
   const entry = ([look, text]) => html`<span><i class="pip ${look}"></i>${text}</span>`;
-  return html`<span class="legend" aria-hidden="true">${LEGEND.map(entry)}</span>`;
+  return html`<span class="legend" aria-hidden="true">
+    ${LEGEND.map(entry)}${hasLoadBars && entry(["load", "node's CPU or memory use, whichever is higher"])}
+  </span>`;
 }
 
 function FirstStack() {
@@ -167,7 +169,7 @@ const Headings = memo(({ layout, usage }) => {
   const zoneStart = (zone, index) =>
     zone && zone !== zones[index - 1] && html`<span class="zone" style=${left(index)}>zone ${zone}</span>`;
   return html`<li class="row heads">
-    <span class="stack">stack</span><span class="name">service</span><span class="tag">tag</span>
+    <span class="stack">stack</span><span class="name">service</span><span class="tag">image</span>
     <span class="count">tasks</span>
     <span class="cells">${ids.map(heading)}${isNarrow && zones.map(zoneStart)}</span>
     <span class="cpu">CPU</span><span class="memory">memory</span>
@@ -186,10 +188,12 @@ function NodeHeading({ node, used, isNarrow, style }) {
     const open = () => (location.hash = link("nodes", node.name));
     const height = `${Math.min(1, Math.max(cpu, memory)) * 100}%`;
     const fill = !state && html`<i class="fill" style=${{ height }}></i>`;
-    return html`<span class="node ${node.state}" style=${style} title=${title} onclick=${open}>${fill}</span>`;
+    return html`<span class="node ${node.state}" style=${style} title=${title} role="img" aria-label=${title}
+      onclick=${open}>${fill}</span>`;
   }
   const loads = used && html`<span class="loads">
-    <${Meter} share=${cpu} label="CPU" /><${Meter} share=${memory} label="memory" />
+    <small aria-hidden="true">CPU</small><${Meter} share=${cpu} label="CPU" />
+    <small aria-hidden="true">mem</small><${Meter} share=${memory} label="memory" />
   </span>`;
   return html`<a class="node ${node.state}" href=${link("nodes", node.name)} style=${style} title=${title}>
     <b>${node.name}</b>${state ? html`<em>${state}</em>` : loads}
@@ -259,8 +263,9 @@ function RoutesAndPorts({ routes, requests, errors, children }) {
 function MemoryCell({ used, limit }) {
   if (!used) return html`<span class="memory"></span>`;
   const title = `The largest task uses ${bytes(used)}${limit ? ` of ${bytes(limit)}` : ""}`;
+  const meter = limit > 0 && html`<${Meter} share=${used / limit} label="memory limit used by the largest task" />`;
   return html`<span class="memory dim" title=${title}>
-    ${limit ? html`<${Meter} share=${used / limit} label="memory of the largest task" />` : bytes(used)}
+    ${meter}${meter ? `${percent(used / limit)} of limit` : bytes(used)}
   </span>`;
 }
 

@@ -6,7 +6,7 @@ import { named, stacks } from "./state.js";
 const SAME_WRITE_MS = 2000;
 
 export const releaseMark = ({ at, number, restored }) =>
-  restored ? { at, text: `rollback to ${restored}`, isRollback: true } : { at, text: `release ${number}` };
+  restored ? { at, text: `rollback to release ${restored}`, isRollback: true } : { at, text: `release ${number}` };
 
 /** Returns a service's chart marks, from its events. Its stack's releases lack automatic rollbacks and promotions. */
 export function useReleases(service) {

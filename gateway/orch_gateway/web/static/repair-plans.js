@@ -39,7 +39,8 @@ export function RestorePlan({ restore }) {
 export function RestoreProgress({ progress: { step, done, total } }) {
   return html`<p class="foreign">${step}…</p>
     ${total > 0 && html`<p class="check" aria-live="off">
-      <progress aria-label="Restored data" value=${done} max=${total}></progress> ${bytes(done)} of ${bytes(total)}
+      <progress aria-label="Restored data" value=${done} max=${total}></progress>
+      ${` ${bytes(done)} of ${bytes(total)} restored`}
     </p>`}
     <p class="dim">The restore continues if you close this dialog or the tab.</p>`;
 }

@@ -95,7 +95,7 @@ function Actions({ service }) {
 function Figures({ service }) {
   const marks = useReleases(service);
   const isRouted = service.routes.some((route) => !route.redirects);
-  return html`${isRouted && html`<${RequestChart} id=${service.id} marks=${marks} />`}
+  return html`${isRouted && html`<${RequestChart} id=${service.id} name=${service.name} marks=${marks} />`}
     <${CurrentTasks} service=${service} />
     <${UsageChart} kind="service" id=${service.id} marks=${marks} />`;
 }
@@ -146,7 +146,7 @@ function CurrentTasks({ service }) {
   const [showsAll, showAll] = useState(false);
   const all = currentTasks(service);
   const shown = showsAll ? all : mostNotable(all, SHOWN_TASKS);
-  const columns = ["task", "node", "state", "tag", ["CPU", "num"], "memory", ["note", "sr"]];
+  const columns = ["task", "node", "state", "image", ["CPU", "num"], "memory", ["note", "sr"]];
   const row = (task) =>
     html`<${TaskRow} key=${task.id} task=${task} used=${usage[task.id]} limit=${service.memoryLimit} />`;
   if (!all.length) return html`<h2>Tasks</h2><${Empty}>No task is running.<//>`;
@@ -157,14 +157,15 @@ function CurrentTasks({ service }) {
 
 function TaskRow({ task, used, limit }) {
   const hasFigures = isRunning(task) && used;
-  const meter = hasFigures && limit > 0 && html`<${Meter} share=${used.memory / limit} label="memory" />`;
+  const hasMeter = hasFigures && limit > 0;
+  const meter = hasMeter && html`<${Meter} share=${used.memory / limit} label="memory limit used" />`;
   return html`<tr class=${taskLook(task)}>
     <th scope="row"><${Dot} look=${taskLook(task)} label="" />${taskName(task)}</th>
     <td><${NodeLink} id=${task.node} /></td>
     <td><${TaskState} task=${task} /></td>
     <td class="tag">${task.tag}</td>
     <td class="num">${hasFigures && cores(used.cpu)}</td>
-    <td>${meter} ${hasFigures && bytes(used.memory)}</td>
+    <td>${meter} ${hasFigures && bytes(used.memory)}${hasMeter && html` <span class="dim">of ${bytes(limit)}</span>`}</td>
     <td class="note">${taskNote(task)}</td>
   </tr>`;
 }
@@ -179,7 +180,7 @@ function EndedTasks({ service }) {
     <td class="tag">${task.tag}</td>
     <td class="note" title=${task.reason}><span class="brief">${briefReason(task) ?? task.state}</span></td>
   </tr>`;
-  const columns = ["task", "node", "ended", "ran for", "tag", "reason"];
+  const columns = ["task", "node", "ended", "ran for", "image", "reason"];
   if (!ended.length) return null;
   return html`<h2>Earlier tasks</h2><${Table} label="Earlier tasks" columns=${columns}>${ended.map(row)}<//>`;
 }

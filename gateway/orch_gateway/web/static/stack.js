@@ -113,7 +113,7 @@ function StackServices({ stack }) {
 }
 
 function ServiceTable({ services }) {
-  const columns = ["service", "tag", "slots", ["tasks", "num"], ["note", "sr"]];
+  const columns = ["service", "image", "slots", ["tasks", "num"], ["note", "sr"]];
   return html`<${Table} label="Services" class="rollout" columns=${columns}>
     ${services.map((service) => html`<${ServiceRow} key=${service.id} service=${service} />`)}
   <//>`;
@@ -140,7 +140,7 @@ function ServiceRow({ service }) {
 
 function History({ stack }) {
   const rollBack = ({ number }) => html`<${ActionButton} action="rollback-stack" name=${stack.name}
-    release=${number} label="Roll back to ${number}" />`;
+    release=${number} label="Roll back to release ${number}" />`;
   const image = ({ name, isNew }) => html`<div>${isNew ? html`<strong>${name}</strong>` : name}</div>`;
   const row = (release, index) => html`<tr key=${release.number}>
     <th scope="row">${release.number}</th>

@@ -1,5 +1,5 @@
 // A chart of tasks and curves on one time axis, so that an OOM kill appears above the curve that led to it.
-import { clock, plural } from "./format.js";
+import { clock, link, plural, recentTime, weekday } from "./format.js";
 import { now } from "./state.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
 
@@ -20,23 +20,35 @@ const BARS = {
   finished: "ended",
   failed: "failed",
 };
-const TICK_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360];
+const TICK_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
+const MINUTE_MS = 60e3;
 const ARROWS = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1 };
 const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
 
+/** Returns the link to the logs of a stack or service during a chart's step, and a text that names that period. */
+export function logsDuring(name, start, step) {
+  const since = Math.floor(start / MINUTE_MS) * MINUTE_MS;
+  const until = Math.ceil((start + step) / MINUTE_MS) * MINUTE_MS;
+  return { href: link("logs", name, `${since}-${until}`), text: `${recentTime(since)} to ${clock(until, false)}` };
+}
+
 /**
- * A chart over time. The pointer or the arrow keys select a step, whose values are shown and announced.
+ * A chart over time. The pointer or the arrow keys select a step, whose values are shown and announced. After a click
+ * or a key, the step stays selected, and a link leads to its logs.
  * @param period `{since, step, steps}` in milliseconds.
  * @param plots `{label, format, base, least, limit, limitName, isComparison, lines}`. The axis reaches at least
  *   `least`. A comparison always states all its values. A line is `{name, short, look, isArea, first, values}`,
  *   and a value may be null.
  * @param lanes `{name, bars: [{id, started, ended, state, text, reason, title}]}`.
  * @param marks `{at, text, isRollback}`, newest first.
+ * @param logsOf The name of the stack or service whose logs the chart links to, if any.
  */
-export function Timeline({ period, plots, lanes, marks }) {
+export function Timeline({ period, plots, lanes, marks, logsOf }) {
   const box = useRef();
   const [width, setWidth] = useState(900);
-  const [selected, select] = useState(null);
+  const [hovered, hover] = useState(null);
+  // The middle of the chosen step. It is a time, because the steps move on while the chart is shown.
+  const [chosenAt, setChosenAt] = useState(null);
   useLayoutEffect(() => {
     const observer = new ResizeObserver(([entry]) => requestAnimationFrame(() => setWidth(entry.contentRect.width)));
     observer.observe(box.current);
@@ -50,24 +62,31 @@ export function Timeline({ period, plots, lanes, marks }) {
   const top = marks.length ? 16 : 2;
   const plotTop = (index) => top + lanes.length * LANE + GAP + index * (PLOT + GAP);
   const bottom = plotTop(plots.length) - GAP;
+  const chosen = chosenAt >= since ? Math.min(Math.floor((chosenAt - since) / step), steps - 1) : null;
+  const selected = hovered ?? chosen;
   const index = Math.min(selected ?? steps, steps - 1);
   const time = since + index * step;
+  const logs = logsOf && chosen !== null && logsDuring(logsOf, since + chosen * step, step);
 
-  function point(event) {
+  function stepAt(event) {
     const share = (event.clientX - box.current.getBoundingClientRect().left - left) / (width - left);
-    select(share >= 0 && share < 1 ? Math.floor(share * steps) : null);
+    return share >= 0 && share < 1 ? Math.floor(share * steps) : null;
+  }
+  function choose(next) {
+    hover(null);
+    setChosenAt(next === null ? null : since + (next + 0.5) * step);
   }
   function press(event) {
     if (!(event.key in KEYS)) return;
     event.preventDefault();
-    select(Math.max(0, Math.min(steps - 1, index + KEYS[event.key])));
+    choose(Math.max(0, Math.min(steps - 1, index + KEYS[event.key])));
   }
   const failures = lanes.flatMap(({ name, bars }) =>
     bars.filter((bar) => bar.state === "failed" && bar.ended > since).map((bar) => ({ ...bar, name })),
   );
   const shownMarks = marks.filter(({ at }) => at > since);
   const spoken = [
-    clock(time),
+    recentTime(time, true),
     ...marks.filter(({ at }) => at >= time && at < time + step).map(({ text }) => text),
     ...plots.map((plot) => `${plot.label}: ${readout(plot, index, true) || "no reading"}`),
     ...failures
@@ -78,8 +97,8 @@ export function Timeline({ period, plots, lanes, marks }) {
   return html`<p class="sr">${peaks.join(" ")} ${lanes.length > 0 && `${plural(failures.length, "task")} failed.`}</p>
     <div class="timeline" ref=${box} tabindex="0" role="slider" aria-label="Time in the chart"
       aria-valuemin="0" aria-valuemax=${steps - 1} aria-valuenow=${index} aria-valuetext=${spoken.join("; ")}
-      onpointermove=${point} onpointerdown=${point} onkeydown=${press} onblur=${() => select(null)}
-      onpointerleave=${(event) => event.pointerType === "mouse" && select(null)}>
+      onpointermove=${(event) => hover(stepAt(event))} onpointerup=${(event) => choose(stepAt(event))}
+      onpointerleave=${() => hover(null)} onkeydown=${press}>
       <svg width=${width} height=${bottom + AXIS} aria-hidden="true">
         <${Ticks} axis=${axis} span=${step * steps} top=${top} bottom=${bottom} />
         ${lanes.map((lane, row) => html`<${Lane} key=${lane.name} lane=${lane} axis=${axis} y=${top + row * LANE} />`)}
@@ -88,7 +107,10 @@ export function Timeline({ period, plots, lanes, marks }) {
         ${selected !== null && html`<${Cursor} time=${time} axis=${axis} top=${top} bottom=${bottom} />`}
       </svg>
     </div>
-    <${Legend} plots=${plots} lanes=${lanes} marks=${shownMarks} since=${since} />`;
+    <${Legend} plots=${plots} lanes=${lanes} marks=${shownMarks} since=${since} />
+    ${logsOf && html`<p class="to-logs dim">
+      ${logs ? html`<a href=${logs.href}>Logs of ${logs.text}</a>` : "Select a moment in the chart to see its logs."}
+    </p>`}`;
 }
 
 /** The chart's legend, with samples in the chart's own styles. */
@@ -112,23 +134,28 @@ function Legend({ plots, lanes, marks, since }) {
 const markKind = (mark) => (mark.isRollback ? "rollback" : "release");
 
 function Ticks({ axis: { since, left, right, x }, span, top, bottom }) {
-  const fits = (minutes) => span / (minutes * 60e3) <= Math.max(4, right / 90);
-  const every = (TICK_MINUTES.find(fits) ?? TICK_MINUTES.at(-1)) * 60e3;
-  const offset = new Date(since).getTimezoneOffset() * 60e3;
-  const first = Math.ceil((since - offset) / every) * every + offset;
-  return Array.from({ length: span / every + 1 }, (_, count) => first + count * every)
-    .filter((time) => x(time) > left + 16 && x(time) < right - 16)
+  const fits = (minutes) => span / (minutes * MINUTE_MS) <= Math.max(minutes < 1440 ? 4 : 7, right / 90);
+  const every = TICK_MINUTES.find(fits) ?? TICK_MINUTES.at(-1);
+  // Count in local time from midnight, so that days begin on a tick even if the clocks change within the week.
+  const start = new Date(since);
+  const first = Math.ceil((start.getHours() * 60 + start.getMinutes()) / every) * every;
+  const tick = (_, count) => new Date(since).setHours(0, first + count * every, 0, 0);
+  const label = (time) => (clock(time, false) === "00:00" ? weekday(time) : clock(time, false));
+  return Array.from({ length: span / (every * MINUTE_MS) + 2 }, tick)
+    .filter((time) => x(time) > left + 16 && x(time) < right - 18)
     .map(
       (time) => html`<path d="M${x(time)} ${top}V${bottom}" class="grid" />
-        <text x=${x(time)} y=${bottom + 14} text-anchor="middle">${clock(time, false)}</text>`,
+        <text x=${x(time)} y=${bottom + 14} text-anchor="middle">${label(time)}</text>`,
     );
 }
 
 function Cursor({ time, axis: { step, right, x }, top, bottom }) {
-  const middle = Math.max(30, Math.min(right - 30, x(time + step / 2)));
+  const text = recentTime(time, step % MINUTE_MS > 0);
+  const half = text.length * 3.5 + 2;
+  const middle = Math.max(half, Math.min(right - half, x(time + step / 2)));
   return html`<path d="M${x(time + step / 2)} ${top}V${bottom}" class="cursor" />
-    <rect x=${middle - 48} y=${bottom + 3} width="96" height="15" class="under" />
-    <text x=${middle} y=${bottom + 14} text-anchor="middle" class="value">${clock(time, step % 60e3 > 0)}</text>`;
+    <rect x=${middle - half - 18} y=${bottom + 3} width=${2 * half + 36} height="15" class="under" />
+    <text x=${middle} y=${bottom + 14} text-anchor="middle" class="value">${text}</text>`;
 }
 
 /**

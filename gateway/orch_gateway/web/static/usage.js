@@ -1,15 +1,15 @@
 // Resource usage of nodes, services and tasks. The gateway polls the nodes only while a tab is visible.
-import { byName, bytes, clock, cores, plural } from "./format.js";
+import { byName, bytes, cores, plural, recentTime } from "./format.js";
 import { Choice, Empty, Failure, Loading } from "./parts.js";
 import { CallError, useStream } from "./socket.js";
-import { cluster, hasEnded, nodeName, nodes, services, shortName, sorted, taskLook } from "./state.js";
+import { cluster, hasEnded, nodeName, nodes, services, shortName, sorted, stacks, taskLook } from "./state.js";
 import { Timeline } from "./timeline.js";
 import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
 
 /** Figures arrive every 10 s, times the cluster's `slowdown`. After this long without any, they are no longer shown. */
 const expiryMs = () => 25_000 * (cluster.peek()?.slowdown ?? 1);
 const NOTHING = { nodes: {}, services: {}, tasks: {} };
-const PERIODS = [1, 6, 24].map((hours) => [hours, `${hours} h`]);
+const PERIODS = [...[1, 6, 24].map((hours) => [hours, `${hours} h`]), [168, "7 d"]];
 /** How many colours app.css has for lines. */
 const COLOURS = 7;
 const TITLES = { service: "Tasks and their usage", stack: "Usage of its services", node: "Usage" };
@@ -97,7 +97,8 @@ function Chart({ kind, id, data, marks }) {
     const text = data.silent.length ? "No figures have arrived." : "No usage was recorded in this period.";
     return html`<${Empty}>${text} Nodes take a reading every 10 seconds.<//>`;
   }
-  return html`<${Timeline} period=${data} plots=${plots} lanes=${lanes} marks=${marks} />`;
+  const logsOf = (service ?? stacks.value.get(id))?.name;
+  return html`<${Timeline} period=${data} plots=${plots} lanes=${lanes} marks=${marks} logsOf=${logsOf} />`;
 }
 
 const laneName = (lane) => (typeof lane === "number" ? `${lane}` : nodeName(lane));
@@ -112,6 +113,7 @@ function withColours(lines) {
 
 function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
   function nameOf(line) {
+    if (line.isTotal) return "earlier tasks in total";
     if (line.service) return shortName(services.value.get(line.service) ?? { name: "removed" });
     if (line.slot) return `replica ${line.slot}`;
     return line.task ? nodeName(line.node) : "in use";
@@ -137,8 +139,9 @@ function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
  * nodes remember.
  */
 function lanesOf(service, data) {
-  const remembered = data.lines.map(({ task, failure, ...line }) => {
-    const title = `${failure ? `Failed (${failure})` : "Finished"} at about ${clock(line.ended, false)}`;
+  const taskLines = data.lines.filter((line) => line.task);
+  const remembered = taskLines.map(({ task, failure, ...line }) => {
+    const title = `${failure ? `Failed (${failure})` : "Finished"} at about ${recentTime(line.ended)}`;
     return [task, { ...line, id: task, state: failure ? "failed" : "finished", reason: failure, title }];
   });
   const known = service.tasks.filter((task) => task.started).map((task) => [task.id, task]);
@@ -149,7 +152,7 @@ function lanesOf(service, data) {
     const lostAt = task.state === "unreachable" && nodes.value.get(task.node)?.since;
     const ended = hasEnded(task) ? Math.min(task.ended, ...later) : lostAt;
     const state = taskLook(task);
-    return { ...task, state, ended, text: `${task.tag ?? ""} on ${nodeName(task.node)}`.trim() };
+    return { ...task, state, ended, text: `${task.tag ? `image ${task.tag} ` : ""}on ${nodeName(task.node)}` };
   }
   const lanes = [...new Set([...data.lanes, ...(data.hidden ? [] : byLane.keys())])].slice(0, 10);
   return lanes
