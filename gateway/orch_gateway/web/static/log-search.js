@@ -17,7 +17,7 @@ const unixMs = (value) => Math.max(0, new Date(value).getTime() || 0);
  */
 export function SearchFields({ period, onChange }) {
   const [grep, setGrep] = useState("");
-  const [range, setRange] = useState(period ? { name: "Between…", ...period } : { name: "Any time", since: 0, until: 0 });
+  const [range, setRange] = useState({ name: period ? "Between…" : "Any time", since: 0, until: 0, ...period });
   const { name, since, until } = range;
   useEffect(() => {
     const timer = setTimeout(onChange, TYPING_MS, grep || since || until ? { grep, since, until } : null);

@@ -36,7 +36,7 @@ function Chart({ name, data, marks }) {
     <${ErrorLinks} name=${name} data=${data} />`;
 }
 
-/** Links to the logs of the latest step with errors, and of the steps with the most. A step is too thin for a finger. */
+/** Links to the logs of the latest step with errors, and of those with the most. A step is too thin for a finger. */
 function ErrorLinks({ name, data: { since, step, errorCounts } }) {
   const all = errorCounts.map((count, index) => ({ count, at: since + index * step }));
   const [latest, ...earlier] = all.filter(({ count }) => count).reverse();

@@ -159,13 +159,14 @@ function TaskRow({ task, used, limit }) {
   const hasFigures = isRunning(task) && used;
   const hasMeter = hasFigures && limit > 0;
   const meter = hasMeter && html`<${Meter} share=${used.memory / limit} label="memory limit used" />`;
+  const ofLimit = hasMeter && html` <span class="dim">of ${bytes(limit)}</span>`;
   return html`<tr class=${taskLook(task)}>
     <th scope="row"><${Dot} look=${taskLook(task)} label="" />${taskName(task)}</th>
     <td><${NodeLink} id=${task.node} /></td>
     <td><${TaskState} task=${task} /></td>
     <td class="tag">${task.tag}</td>
     <td class="num">${hasFigures && cores(used.cpu)}</td>
-    <td>${meter} ${hasFigures && bytes(used.memory)}${hasMeter && html` <span class="dim">of ${bytes(limit)}</span>`}</td>
+    <td>${meter} ${hasFigures && bytes(used.memory)}${ofLimit}</td>
     <td class="note">${taskNote(task)}</td>
   </tr>`;
 }

@@ -66,6 +66,7 @@ export function Timeline({ period, plots, lanes, marks, logsOf }) {
   const selected = hovered ?? chosen;
   const index = Math.min(selected ?? steps, steps - 1);
   const time = since + index * step;
+  const cursor = selected !== null && cursorAt(time, axis);
   const logs = logsOf && chosen !== null && logsDuring(logsOf, since + chosen * step, step);
 
   function stepAt(event) {
@@ -100,11 +101,11 @@ export function Timeline({ period, plots, lanes, marks, logsOf }) {
       onpointermove=${(event) => hover(stepAt(event))} onpointerup=${(event) => choose(stepAt(event))}
       onpointerleave=${() => hover(null)} onkeydown=${press}>
       <svg width=${width} height=${bottom + AXIS} aria-hidden="true">
-        <${Ticks} axis=${axis} span=${step * steps} top=${top} bottom=${bottom} />
+        <${Ticks} axis=${axis} span=${step * steps} cursor=${cursor} top=${top} bottom=${bottom} />
         ${lanes.map((lane, row) => html`<${Lane} key=${lane.name} lane=${lane} axis=${axis} y=${top + row * LANE} />`)}
         <${Marks} marks=${shownMarks} axis=${axis} bottom=${bottom} />
         ${plots.map((plot, row) => html`<${Plot} plot=${plot} axis=${axis} y=${plotTop(row)} index=${index} />`)}
-        ${selected !== null && html`<${Cursor} time=${time} axis=${axis} top=${top} bottom=${bottom} />`}
+        ${cursor && html`<${Cursor} cursor=${cursor} top=${top} bottom=${bottom} />`}
       </svg>
     </div>
     <${Legend} plots=${plots} lanes=${lanes} marks=${shownMarks} since=${since} />
@@ -133,7 +134,7 @@ function Legend({ plots, lanes, marks, since }) {
 
 const markKind = (mark) => (mark.isRollback ? "rollback" : "release");
 
-function Ticks({ axis: { since, left, right, x }, span, top, bottom }) {
+function Ticks({ axis: { since, left, right, x }, span, cursor, top, bottom }) {
   const fits = (minutes) => span / (minutes * MINUTE_MS) <= Math.max(minutes < 1440 ? 4 : 7, right / 90);
   const every = TICK_MINUTES.find(fits) ?? TICK_MINUTES.at(-1);
   // Count in local time from midnight, so that days begin on a tick even if the clocks change within the week.
@@ -141,20 +142,25 @@ function Ticks({ axis: { since, left, right, x }, span, top, bottom }) {
   const first = Math.ceil((start.getHours() * 60 + start.getMinutes()) / every) * every;
   const tick = (_, count) => new Date(since).setHours(0, first + count * every, 0, 0);
   const label = (time) => (clock(time, false) === "00:00" ? weekday(time) : clock(time, false));
+  const isCovered = (time) => cursor && Math.abs(x(time) - cursor.middle) < cursor.half + 22;
   return Array.from({ length: span / (every * MINUTE_MS) + 2 }, tick)
     .filter((time) => x(time) > left + 16 && x(time) < right - 18)
     .map(
       (time) => html`<path d="M${x(time)} ${top}V${bottom}" class="grid" />
-        <text x=${x(time)} y=${bottom + 14} text-anchor="middle">${label(time)}</text>`,
+        ${!isCovered(time) && html`<text x=${x(time)} y=${bottom + 14} text-anchor="middle">${label(time)}</text>`}`,
     );
 }
 
-function Cursor({ time, axis: { step, right, x }, top, bottom }) {
+/** Returns the position of the cursor's line, and the text, middle and half width of its label. */
+function cursorAt(time, { step, right, x }) {
   const text = recentTime(time, step % MINUTE_MS > 0);
   const half = text.length * 3.5 + 2;
-  const middle = Math.max(half, Math.min(right - half, x(time + step / 2)));
-  return html`<path d="M${x(time + step / 2)} ${top}V${bottom}" class="cursor" />
-    <rect x=${middle - half - 18} y=${bottom + 3} width=${2 * half + 36} height="15" class="under" />
+  const line = x(time + step / 2);
+  return { line, text, half, middle: Math.max(half, Math.min(right - half, line)) };
+}
+
+function Cursor({ cursor: { line, text, middle }, top, bottom }) {
+  return html`<path d="M${line} ${top}V${bottom}" class="cursor" />
     <text x=${middle} y=${bottom + 14} text-anchor="middle" class="value">${text}</text>`;
 }
 

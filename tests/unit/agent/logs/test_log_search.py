@@ -127,7 +127,9 @@ def test_a_search_finds_the_whole_of_a_line_that_was_written_with_pauses(tmp_pat
     """The line has the time of its end, so a search for recent lines finds it too."""
     parts = [*records(b"waiting for the"), *records(b"other\n", 1, "stderr"), *records(b" lock: failed\n", 60)]
     write(tmp_path / "log", [*records(b"first\n"), *parts, *records(b"last\n", 61)])
-    assert found(tmp_path / "log", grep=text, since_unix_ms=(START_S + 30) * 1000) == [b"waiting for the lock: failed\n"]
+    assert found(tmp_path / "log", grep=text, since_unix_ms=(START_S + 30) * 1000) == [
+        b"waiting for the lock: failed\n"
+    ]
 
 
 @pytest.mark.parametrize("text", ["", "lock"])

@@ -75,7 +75,7 @@ def test_a_week_outlasts_daily_releases_and_restarts() -> None:
 
 
 def test_a_history_without_hourly_series_keeps_its_day() -> None:
-    """orch 0.2.0 saved none. They are derived from the steps of five minutes, with the same averages and peaks."""
+    """Version 0.2.0 saved none. They are derived from the steps of five minutes, with the same averages and peaks."""
     history, restored = UsageHistory(), UsageHistory()
     for step in range(500):
         history.record(START + step * STEP, NODE, [(task("a"), Reading(step % 7, step))])
