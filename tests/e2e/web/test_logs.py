@@ -168,7 +168,7 @@ def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> N
     expect(lines.last).to_have_text("the end")
     tab.role("searchbox", "Search the logs").fill("99")
     expect(lines.last).to_have_text("199999")
-    expect(tab.text("for older lines, choose an earlier time")).to_be_visible()
+    expect(tab.text("for older lines, search for text or choose an earlier time")).to_be_visible()
     expect(tab.text(re.compile("lines of shop_talk .* have expired"))).to_be_visible()
 
 

@@ -27,7 +27,7 @@ services:
     configs: [{source: page, target: /www/cgi-bin/index.cgi, mode: 0555}]
     stop_signal: KILL
     expose: [8080]
-    deploy: {replicas: 2, update_config: {monitor: 1ms}}
+    deploy: {replicas: 2, update_config: {monitor: 1ms, failure_action: pause}}
     x-orch:
       routes: [cafe.localhost, {host: www.cafe.localhost, redirect: cafe.localhost}]
       canary: {replicas: 1, traffic: 50%%}
