@@ -182,22 +182,18 @@ async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int)
         lanes = list(dict.fromkeys(lanes + recent))[:_LANES]
     shown = [curve for curve in curves if _lane(curve) in lanes][-_LINES:]
     lines = list(map(_task_line, shown))
-    if span_ms > _HOUR_MS:
-        lines += await _earlier_total(feed, service_id, span_ms, wait_ms, usage.since_unix_ms, shown)
+    first_ms = min((curve.about.since_unix_ms for curve in shown), default=now_unix_ms())
+    if span_ms > _HOUR_MS and first_ms > usage.since_unix_ms:
+        lines += await _earlier_total(feed, service_id, span_ms, wait_ms, first_ms)
     return _chart(usage, lines) | {"lanes": lanes, "hidden": max(len(failures) - _LANES, 0)}
 
 
-async def _earlier_total(
-    feed: Feed, service_id: str, span_ms: int, wait_ms: int, since_unix_ms: int, shown: Sequence[UsageCurve]
-) -> list[Json]:
-    """Returns a line with a service's total usage before the first of the `shown` tasks, if it had any.
+async def _earlier_total(feed: Feed, service_id: str, span_ms: int, wait_ms: int, first_ms: int) -> list[Json]:
+    """Returns a line with a service's total usage until `first_ms`, when the chart's first task started, if any.
 
     A service that is often released, or a scheduled job, has more tasks in a week than a node keeps or a chart can
     show. Its total is always kept.
     """
-    first_ms = min((curve.about.since_unix_ms for curve in shown), default=now_unix_ms())
-    if first_ms <= since_unix_ms:
-        return []
     usage = await feed.client.nodes.usage(
         span_ms, steps=CHART_STEPS, by="service", service_id=service_id, wait_ms=wait_ms
     )

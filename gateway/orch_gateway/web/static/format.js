@@ -1,5 +1,7 @@
 // Formats numbers, times and links to views as text.
 
+export const MINUTE_MS = 60e3;
+
 /** A duration in milliseconds, in its largest unit: "3 min". */
 export function duration(ms) {
   const seconds = Math.max(0, Math.round(ms / 1000));
@@ -60,6 +62,13 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 /** The link to a view: `link("services", name)`. */
 export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
+
+/** Returns the link to the logs of a stack or service during a chart's step, and a text that names that period. */
+export function logsDuring(name, start, step) {
+  const since = Math.floor(start / MINUTE_MS) * MINUTE_MS;
+  const until = Math.ceil((start + step) / MINUTE_MS) * MINUTE_MS;
+  return { href: link("logs", name, `${since}-${until}`), text: `${recentTime(since)} to ${clock(until, false)}` };
+}
 
 /** Strips escape sequences from output, and makes characters visible that would hide or reorder text. */
 export function plain(text) {

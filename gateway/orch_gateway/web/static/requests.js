@@ -1,8 +1,7 @@
 // A service's request figures: its rates in the overview, and its chart.
-import { duration, number, percent, plural } from "./format.js";
+import { duration, logsDuring, number, percent, plural } from "./format.js";
 import { Empty } from "./parts.js";
-import { Timeline, logsDuring } from "./timeline.js";
-import { ChartSection } from "./usage.js";
+import { ChartSection, Timeline } from "./usage.js";
 import { html, useMemo } from "./vendor/preact.js";
 
 const LINKED_STEPS = 3;

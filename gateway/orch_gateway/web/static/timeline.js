@@ -1,5 +1,5 @@
 // A chart of tasks and curves on one time axis, so that an OOM kill appears above the curve that led to it.
-import { clock, link, plural, recentTime, weekday } from "./format.js";
+import { MINUTE_MS, clock, logsDuring, plural, recentTime, weekday } from "./format.js";
 import { now } from "./state.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
 
@@ -21,16 +21,8 @@ const BARS = {
   failed: "failed",
 };
 const TICK_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
-const MINUTE_MS = 60e3;
 const ARROWS = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1 };
 const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
-
-/** Returns the link to the logs of a stack or service during a chart's step, and a text that names that period. */
-export function logsDuring(name, start, step) {
-  const since = Math.floor(start / MINUTE_MS) * MINUTE_MS;
-  const until = Math.ceil((start + step) / MINUTE_MS) * MINUTE_MS;
-  return { href: link("logs", name, `${since}-${until}`), text: `${recentTime(since)} to ${clock(until, false)}` };
-}
 
 /**
  * A chart over time. The pointer or the arrow keys select a step, whose values are shown and announced. After a click

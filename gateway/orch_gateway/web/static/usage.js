@@ -1,10 +1,13 @@
 // Resource usage of nodes, services and tasks. The gateway polls the nodes only while a tab is visible.
 import { byName, bytes, cores, plural, recentTime } from "./format.js";
+import { onDemand } from "./on-demand.js";
 import { Choice, Empty, Failure, Loading } from "./parts.js";
 import { CallError, useStream } from "./socket.js";
 import { cluster, hasEnded, nodeName, nodes, services, shortName, sorted, stacks, taskLook } from "./state.js";
-import { Timeline } from "./timeline.js";
 import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
+
+/** The overview has no chart, so the code that draws one is loaded later. */
+export const Timeline = onDemand(() => import("./timeline.js"), "Timeline");
 
 /** Figures arrive every 10 s, times the cluster's `slowdown`. After this long without any, they are no longer shown. */
 const expiryMs = () => 25_000 * (cluster.peek()?.slowdown ?? 1);

@@ -22,7 +22,7 @@ def test_the_first_view_loads_under_80_kb() -> None:
         if path.name not in sizes:
             sizes[path.name] = len(gzip.compress(path.read_bytes()))
             pending += [path.parent / name for name in REFERENCE.findall(path.read_text())]
-    assert {"app.css", "overview.js", "timeline.js"} <= set(sizes)
+    assert {"app.css", "overview.js", "usage.js"} <= set(sizes)
     assert sum(sizes.values()) < 80_000, sizes
 
 
