@@ -1,5 +1,7 @@
 // Formats numbers, times and links to views as text.
 
+export const MINUTE_MS = 60e3;
+
 /** A duration in milliseconds, in its largest unit: "3 min". */
 export function duration(ms) {
   const seconds = Math.max(0, Math.round(ms / 1000));
@@ -17,6 +19,16 @@ export function clock(at, withSeconds = true) {
 /** Formats a date: "26 Dec". */
 export const shortDate = (at) => SHORT_DATE.format(at);
 const SHORT_DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+
+/** Formats a day of this or the last week: "Sat 26". */
+export const weekday = (at) => `${WEEKDAY.format(at)} ${new Date(at).getDate()}`;
+const WEEKDAY = new Intl.DateTimeFormat("en-GB", { weekday: "short" });
+
+/** A time of this or the last week, with its day unless that is today: "14:02", or "Sat 26, 14:02". */
+export function recentTime(at, withSeconds = false) {
+  const isToday = new Date(at).toDateString() === new Date().toDateString();
+  return `${isToday ? "" : `${weekday(at)}, `}${clock(at, withSeconds)}`;
+}
 
 /** A time of day, with its date unless that is today: "14:02:11", or "26 Dec 14:02". */
 export function moment(at) {
@@ -50,6 +62,13 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 /** The link to a view: `link("services", name)`. */
 export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
+
+/** Returns the link to the logs of a stack or service during a chart's step, and a text that names that period. */
+export function logsDuring(name, start, step) {
+  const since = Math.floor(start / MINUTE_MS) * MINUTE_MS;
+  const until = Math.ceil((start + step) / MINUTE_MS) * MINUTE_MS;
+  return { href: link("logs", name, `${since}-${until}`), text: `${recentTime(since)} to ${clock(until, false)}` };
+}
 
 /** Strips escape sequences from output, and makes characters visible that would hide or reorder text. */
 export function plain(text) {
