@@ -19,7 +19,9 @@ from orch_support.text import first_few
 #: The previous feature release. This version can upgrade its clusters, and read its state and backups.
 PREVIOUS_RELEASE: Final = "0.2.0"
 #: The protocol version that agents report when they connect. Increase it when the session protocol changes.
-AGENT_PROTOCOL_VERSION: Final = 5
+AGENT_PROTOCOL_VERSION: Final = 6
+#: The first protocol version whose agents apply a route's `redirects`, `headers`, `compress` and `rate_limit`.
+WEB_RULES_PROTOCOL_VERSION: Final = 6
 #: The oldest protocol version that a leader accepts, and the release that introduced it. Change them together.
 OLDEST_AGENT_PROTOCOL_VERSION: Final = 5
 OLDEST_AGENT_RELEASE: Final = "0.2.0"

@@ -46,6 +46,9 @@ class YamlMapping(Protocol):
         A single value counts as a list.
         """
 
+    def pairs_parsed(self, key: str, parse: Callable[[str, str], Any]) -> list[Any]:
+        """Applies `parse` to the name and the value of each entry of the mapping at a key, and returns the results."""
+
     def choice(self, key: str, words: tuple[str, ...]) -> str | None:
         """Returns the value at a key, which must be one of `words`, or None if it is absent or invalid."""
 

@@ -3621,6 +3621,7 @@ class ClusterInfoResponse(_message.Message):
     BLOCKED_HOSTS_FIELD_NUMBER: _builtins.int
     UNSUITABLE_NETWORKS_FIELD_NUMBER: _builtins.int
     NODES_NEEDING_WIREGUARD_FIELD_NUMBER: _builtins.int
+    PASSWORD_FLOODS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -3721,6 +3722,10 @@ class ClusterInfoResponse(_message.Message):
     def nodes_needing_wireguard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of the first few nodes that lack WireGuard although nodes use public addresses. Empty for team members."""
 
+    @_builtins.property
+    def password_floods(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.WrongPasswords]:
+        """The first few hosts that have recently had a flood of wrong passwords. Only the leader knows them."""
+
     def __init__(
         self,
         *,
@@ -3757,10 +3762,11 @@ class ClusterInfoResponse(_message.Message):
         blocked_hosts: _abc.Iterable[_builtins.str] | None = ...,
         unsuitable_networks: _abc.Iterable[Global___UnsuitableNetwork] | None = ...,
         nodes_needing_wireguard: _abc.Iterable[_builtins.str] | None = ...,
+        password_floods: _abc.Iterable[_types_pb2.WrongPasswords] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "networks_with_reconcile_error", b"networks_with_reconcile_error", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "nodes_needing_wireguard", b"nodes_needing_wireguard", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unsuitable_networks", b"unsuitable_networks", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "networks_with_reconcile_error", b"networks_with_reconcile_error", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "nodes_needing_wireguard", b"nodes_needing_wireguard", "password_floods", b"password_floods", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unsuitable_networks", b"unsuitable_networks", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -509,21 +509,27 @@ class TrafficReport(_message.Message):
 
     PERIOD_MS_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
+    WRONG_PASSWORDS_FIELD_NUMBER: _builtins.int
     period_ms: _builtins.int
     """The time since the previous report."""
     @_builtins.property
     def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteCounts]:
         """The counters of the routes. Entries whose counters are all 0 are left out."""
 
+    @_builtins.property
+    def wrong_passwords(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.WrongPasswords]:
+        """These requests are not in `counts`, because they must not wake a service."""
+
     def __init__(
         self,
         *,
         period_ms: _builtins.int = ...,
         counts: _abc.Iterable[Global___RouteCounts] | None = ...,
+        wrong_passwords: _abc.Iterable[_types_pb2.WrongPasswords] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "period_ms", b"period_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "period_ms", b"period_ms", "wrong_passwords", b"wrong_passwords"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1382,6 +1382,46 @@ class Route(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RedirectsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class HeadersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOST_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
@@ -1393,6 +1433,10 @@ class Route(_message.Message):
     STICKY_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     HSTS_S_FIELD_NUMBER: _builtins.int
+    REDIRECTS_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    COMPRESS_FIELD_NUMBER: _builtins.int
+    RATE_LIMIT_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     """The host name, in lower-case ASCII. It may start with "*." if `certificate` is set."""
     path: _builtins.str
@@ -1414,11 +1458,27 @@ class Route(_message.Message):
     """
     hsts_s: _builtins.int
     """The max-age of Strict-Transport-Security. Unset for no header; 0 makes browsers forget an earlier one."""
+    compress: _builtins.bool
+    """Whether the proxy compresses responses of text types with gzip."""
     @_builtins.property
     def access_rules(self) -> Global___AccessRules:
         """The declared access rules of the whole host, which only a route without `path` may have. The rules in force are in
         `Service.protected_hosts`.
         """
+
+    @_builtins.property
+    def redirects(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The paths and prefixes that the proxy redirects, such as "/blog/*", each with its target and optionally a status.
+        Safe: the paths are within the route, and the proxy gets the values of this and the next fields only as data.
+        """
+
+    @_builtins.property
+    def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The headers that the proxy sets on the tasks' responses. An empty value removes a header."""
+
+    @_builtins.property
+    def rate_limit(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The requests that each client may send through one node, such as "100/s", or "/login 5/m" for a path."""
 
     def __init__(
         self,
@@ -1434,10 +1494,14 @@ class Route(_message.Message):
         sticky: _builtins.bool = ...,
         protocol: Global___RouteProtocol.ValueType = ...,
         hsts_s: _builtins.int | None = ...,
+        redirects: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        compress: _builtins.bool = ...,
+        rate_limit: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "access_rules", b"access_rules", "hsts_s", b"hsts_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "access_rules", b"access_rules", "certificate", b"certificate", "certificate_id", b"certificate_id", "host", b"host", "hsts_s", b"hsts_s", "path", b"path", "port", b"port", "protocol", b"protocol", "redirect", b"redirect", "sticky", b"sticky", "strip_path", b"strip_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "access_rules", b"access_rules", "certificate", b"certificate", "certificate_id", b"certificate_id", "compress", b"compress", "headers", b"headers", "host", b"host", "hsts_s", b"hsts_s", "path", b"path", "port", b"port", "protocol", b"protocol", "rate_limit", b"rate_limit", "redirect", b"redirect", "redirects", b"redirects", "sticky", b"sticky", "strip_path", b"strip_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__hsts_s: _TypeAlias = _typing.Literal["hsts_s"]  # noqa: Y015
     _WhichOneofArgType__hsts_s: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s"]  # noqa: Y015
@@ -1489,6 +1553,33 @@ class AccessRules(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AccessRules: _TypeAlias = AccessRules  # noqa: Y015
+
+@_typing.final
+class WrongPasswords(_message.Message):
+    """The number of requests for a host that the proxy has refused because of their basic auth password."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    host: _builtins.str
+    requests: _builtins.int
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        host: _builtins.str = ...,
+        requests: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "requests", b"requests", "service_id", b"service_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WrongPasswords: _TypeAlias = WrongPasswords  # noqa: Y015
 
 @_typing.final
 class VirtualIp(_message.Message):

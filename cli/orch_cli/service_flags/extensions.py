@@ -127,7 +127,7 @@ def _check_replacement(old: Route, new: Route) -> Iterator[str]:
         ValueError: a dropped option is an access rule, so the replacement would open the host to more clients.
     """
     lost = [row for row in ROUTE_OPTIONS.values() if row.texts(old) and not row.texts(new)]
-    words = ",".join(f"{row.name}={text}" for row in lost for text in row.texts(old))
+    words = ",".join(word for row in lost for word in row.words(old))
     if closing := " and ".join(row.name for row in lost if row.closes_host):
         advice = f"add {words} to keep its access rules, or --route-rm {new.host} to replace it"
         raise ValueError(f"{new.host} would lose {closing}: {advice}")

@@ -6,6 +6,7 @@ the volume policies.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from orch_compose.schema import (
@@ -17,15 +18,16 @@ from orch_compose.schema import (
     Table,
     supported,
 )
-from orch_model.ingress.options import ROUTE_OPTIONS, ListOf
+from orch_model.ingress.options import ROUTE_OPTIONS, ListOf, PairsOf
 from orch_model.volumes.policies import POLICIES, Policy
 from orch_model.x_orch_settings import SETTINGS, OwnParser, Setting
-from orch_model.x_orch_syntax import Group
+from orch_model.x_orch_syntax import Group, Syntax
 
+_ROUTE_SHAPES: Final[Mapping[type[Syntax], Shape]] = {ListOf: STRING_OR_LIST, PairsOf: Shape.PAIRS}
 ROUTE: Final[Table] = {
     "host": supported(note="a DNS name; `*.example.com` needs a DNS zone (`orch dns-zone create`) or `certificate`"),
     **{
-        name: supported(STRING_OR_LIST if isinstance(option.syntax, ListOf) else SCALAR, option.help)
+        name: supported(_ROUTE_SHAPES.get(type(option.syntax), SCALAR), option.help)
         for name, option in ROUTE_OPTIONS.items()
     },
 }

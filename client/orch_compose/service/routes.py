@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from orch_compose.project import KEPT_DATA, Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
-from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
+from orch_model.ingress.options import ROUTE_OPTIONS, SECRET, PairsOf
 from orch_model.ingress.parsing import parse_address, tcp_ports, tcp_targets
 from orch_model.ingress.passwords import parse_passwords
-from orch_model.ingress.rules import invalid_route_reason, unknown_port
+from orch_model.ingress.rules import BadEntry, bad_entries, invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
 from orch_model.request_limits.check import violations
 from orch_model.x_orch_settings import SETTINGS
@@ -71,7 +71,21 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
     # After an error, the route's lists may lack items, so their indexes would not match the file.
     if len(view.report.problems) == errors:
         _check_limits(view, route)
+    if len(view.report.problems) == errors:
+        for bad in bad_entries(route):
+            _report_entry(view, route, bad)
     return route if len(view.report.problems) == errors else None
+
+
+def _report_entry(view: MappingView, route: Route, bad: BadEntry) -> None:
+    """Reports a refused entry of a route's ``redirects``, ``headers`` or ``rate_limit`` at that entry's own line."""
+    syntax = ROUTE_OPTIONS[bad.option].syntax
+    if isinstance(syntax, PairsOf):
+        written = {syntax.parse_pair(name, value)[0]: name for name, value in view.label_pairs(bad.option).items()}
+        view.view(bad.option).error(written[bad.entry], "the entry is not valid", bad.problem)
+    else:
+        node, path = dict(zip(route.rate_limit, view.items(bad.option), strict=True))[bad.entry]
+        view.report.error(node.mark, path, f"{bad.entry!r} is not valid", bad.problem, value=node)
 
 
 def _check_limits(view: MappingView, route: Route) -> None:

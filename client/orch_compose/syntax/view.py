@@ -282,6 +282,19 @@ class MappingView:
                 self.report.error(node.mark, path, f"{text!r} is not valid", str(error), value=node)
         return result
 
+    def pairs_parsed(self, key: str, parse: Callable[[str, str], T]) -> list[T]:
+        """Converts the name and the value of each entry of the mapping at `key` with `parse`, and returns the results.
+
+        A missing value is passed as "". An entry for which `parse` raises ValueError is reported and left out.
+        """
+        result = []
+        for name, value in self.label_pairs(key).items():
+            try:
+                result.append(parse(name, value))
+            except ValueError as error:
+                self.view(key).error(name, "the entry is not valid", str(error))
+        return result
+
     def unique_strings(self, key: str) -> list[str]:
         """Returns the list of strings at `key`, in order, without duplicates or empty strings."""
         return list(dict.fromkeys(filter(None, self.strings(key))))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from orch_model.ingress.access_rules import assigned_routes
-from orch_model.ingress.options import ROUTE_OPTIONS
+from orch_model.ingress.options import ROUTE_OPTIONS, web_rule_words
 from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_proto.dispatcher_pb2 import AssignedAccessRules
@@ -137,7 +137,7 @@ def routes_digest(
     """
     lines = [
         f"{route_name(each)} {each.port} {each.strip_path} {each.redirect} {expiry_unix_ms(each.host) // 1000} "
-        f"{each.sticky} {each.protocol} {each.HasField('hsts_s')} {each.hsts_s}"
+        f"{each.sticky} {each.protocol} {each.HasField('hsts_s')} {each.hsts_s}" + ",".join(web_rule_words(each))
         for each in routes
     ]
     for of_service in rules_by_host:

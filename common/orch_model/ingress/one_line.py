@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, MutableSequence
+from itertools import pairwise
 from typing import Final
 
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET, ListOf, RouteOption, access_rule_words
 from orch_model.ingress.parsing import parse_address
 from orch_model.renamed_keys import RENAMED_KEYS, check_one_name_each
-from orch_model.x_orch_syntax import keyed_values, split_words
+from orch_model.x_orch_syntax import keyed_values
 from orch_proto.types_pb2 import Route
 from orch_support.text import did_you_mean
 
@@ -19,6 +20,8 @@ _OPTIONS: Final = ROUTE_OPTIONS | {
     old: ROUTE_OPTIONS[new]._replace(name=old) for old, new in RENAMED_KEYS.items() if new in ROUTE_OPTIONS
 }
 _ACCESS_RULE_KEYS: Final = [name for name, option in _OPTIONS.items() if option.is_access_rule]
+#: A word ends at a comma or a space, except between double quotes.
+_WORD: Final = r'(?:"[^"]*"|[^\s,"])+'
 
 
 def set_routes(routes: MutableSequence[Route], text: str) -> None:
@@ -36,12 +39,13 @@ def set_routes(routes: MutableSequence[Route], text: str) -> None:
 def parse_routes(text: str) -> list[Route]:
     """Parses a list of routes in the one-line syntax of flags and labels.
 
-    An example is ``shop.example.com/api,port=8080 www.example.com,redirect=shop.example.com``.
+    An example is ``shop.example.com/api,port=8080 www.example.com,redirect=shop.example.com``. A value with commas or
+    spaces needs double quotes, as in ``rate_limit="/login 5/m"``. Between them, a double quote is written twice.
 
     Raises:
         ValueError: the text is not valid.
     """
-    words = split_words(text)
+    words = _split_words(text)
     _check_bare_words(text)
     if words and "=" not in words[0]:
         words[0] = f"host={words[0]}"  # the first word is a host, even if an option has the same name
@@ -74,14 +78,25 @@ def hosts_with_other_access_rules(routes: Iterable[Route], text: str) -> list[st
     return sorted(host for host in actual.keys() & written.keys() if actual[host] != written[host])
 
 
+def _split_words(text: str) -> list[str]:
+    """Splits a line into words, and removes their quotes. Raises ValueError if a quote is not closed."""
+    if text.count('"') % 2:
+        raise ValueError('a double quote is not closed; write "" for one that belongs to a value')
+    words = re.findall(_WORD, text)
+    return [re.sub(r'"((?:[^"]|"")*)"', lambda found: found[1].replace('""', '"'), word) for word in words]
+
+
 def _check_bare_words(text: str) -> None:
     """Raises ValueError for a word without ``key=`` that was probably meant as an option or a further value.
 
     Such a word would be read as the host of a new route. The access rules after it would then apply to that route, and
     leave the intended host open.
     """
-    has_access_rules = any(word.partition("=")[0] in _ACCESS_RULE_KEYS for word in split_words(text))
-    for comma, word in re.findall(r"(,\s*)?([^\s,]+)", text)[1:]:
+    has_access_rules = any(word.partition("=")[0] in _ACCESS_RULE_KEYS for word in _split_words(text))
+    for (_, previous), (comma, word) in pairwise(re.findall(rf"(,\s*)?({_WORD})", text)):
+        if _may_continue(previous, word):
+            advice = 'put a value with spaces or commas in double quotes, as in rate_limit="/login 5/m"'
+            raise ValueError(f"{word!r} has no key: {advice}")
         if word in _OPTIONS:
             raise ValueError(f"{word} needs a value: write {word}={_OPTIONS[word].syntax.metavar}")
         if not comma or "=" in word:
@@ -95,6 +110,15 @@ def _check_bare_words(text: str) -> None:
             raise ValueError(f"{word!r} is unknown: {hint}")
 
 
+def _may_continue(previous: str, word: str) -> bool:
+    """Returns whether `word` looks like the rest of a value in `previous` that should have been quoted."""
+    if "=" in word or word in ROUTE_OPTIONS:
+        return False
+    takes_spaces = previous.startswith(("redirects=", "headers=", "rate_limit=")) and not previous.endswith('"')
+    looks_like_host = "." in word.partition("/")[0]
+    return takes_spaces and (previous.endswith(":") or not looks_like_host)
+
+
 def _set_option(route: Route, option: RouteOption, text: str) -> None:
     if option.closes_host and not text:
         raise ValueError(f"{option.name} is empty: give it a value, or remove it to open the host")
@@ -104,6 +128,9 @@ def _set_option(route: Route, option: RouteOption, text: str) -> None:
     if option.syntax is SECRET and (":" in text or "/" in text):
         raise ValueError(f"{option.name} takes the name of {option.help}: see orch secret create --help")
     try:
-        option.store(route, option.syntax.parse(text))
+        value = option.syntax.parse(text)
     except ValueError as error:
         raise ValueError(f"{option.name}={text}: {error}") from error
+    if isinstance(value, dict) and (repeated := [name for name in value if name in getattr(route, option.field)]):
+        raise ValueError(f"{route.host} has {repeated[0]} twice in {option.name}: remove one")
+    option.store(route, value)

@@ -6,11 +6,14 @@ Stack files, flags, labels, deploy plans, exports and help are all derived from 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from orch_model.ingress.access_rule_syntax import parse_forward_auth, parse_public_path, parse_range
 from orch_model.ingress.parsing import parse_host, parse_path
+from orch_model.ingress.rate_limits import normal_rate_limit
+from orch_model.ingress.redirects import normal_redirect
+from orch_model.ingress.response_headers import normal_header
 from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS, Choice, Switch, Syntax, Text, YamlMapping
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, ROUTE_PROTOCOL_UNSPECIFIED, Route
 from orch_support.units import MAX_UINT32, format_duration_ms, parse_duration_ms
@@ -74,6 +77,28 @@ class ListOf(Syntax):
         return mapping.each_parsed(key, self._parse)
 
 
+class PairsOf(Syntax):
+    """The syntax of a route option that maps names to values.
+
+    A stack file has a YAML mapping. In the one-line syntax, the key is repeated for each ``NAME: VALUE`` pair.
+    """
+
+    def __init__(self, metavar: str, parse: Callable[[str, str], tuple[str, str]]) -> None:
+        self.metavar = metavar
+        self.parse_pair = parse
+
+    def parse(self, text: str) -> dict[str, str]:
+        """Parses one pair from the one-line syntax. A space after the colon is needed only if a path has a colon."""
+        name, colon, value = text.partition(": " if re.match(r"/\S*: ", text) else ":")
+        if not colon:
+            raise ValueError(f"expected {self.metavar}")
+        return dict([self.parse_pair(name, value)])
+
+    def read(self, mapping: YamlMapping, key: str) -> dict[str, str]:
+        """Reads the mapping under `key` in a stack file, and returns its valid pairs, parsed."""
+        return dict(mapping.pairs_parsed(key, self.parse_pair))
+
+
 #: The syntax of a reference to a secret: a key of the top-level ``secrets`` in a stack file, or the secret's full name
 #: in a flag or label.
 SECRET: Final = Text("SECRET")
@@ -108,25 +133,41 @@ class RouteOption(NamedTuple):
     def store(self, route: Route, value: Any) -> None:
         """Stores a parsed value of this option in a route.
 
-        A list is appended to the existing values, and a path is appended to the route's path. None changes nothing.
+        Lists and pairs are added to the existing values, and a path is appended to the route's path. None changes
+        nothing.
         """
         parent, name = self.locate(route)
         if isinstance(value, list):
             for item in value:
                 getattr(parent, name).append(item)
+        elif isinstance(value, dict):
+            for key, item in value.items():
+                getattr(parent, name)[key] = item
         elif value is not None:
             setattr(parent, name, route.path + value if name == "path" else value)
 
     def texts(self, route: Route) -> list[str]:
-        """Returns this option's values in a route, formatted as in a flag. The list is empty if it is not set."""
+        """Returns this option's values in a route as text. The list is empty if the option is not set."""
         parent, name = self.locate(route)
         value = next((value for field, value in parent.ListFields() if field.name == name), None)
         if value is None:
             return []
         if isinstance(self.syntax, ListOf):
             return list(value)
+        if isinstance(value, Mapping):
+            return [f"{key}: {value[key]}".rstrip() for key in sorted(value)]
         spelled = self.syntax.spell(value)
         return ["true" if spelled is True else str(spelled)]
+
+    def words(self, route: Route) -> list[str]:
+        """Returns this option's values in a route as ``KEY=VALUE`` words of the one-line syntax."""
+        return [f"{self.name}={_quoted(text)}" for text in self.texts(route)]
+
+
+def _quoted(text: str) -> str:
+    if not re.search(r'[\s,"]', text):
+        return text
+    return '"' + text.replace('"', '""') + '"'
 
 
 _ROWS: Final = (
@@ -172,11 +213,37 @@ _ROWS: Final = (
         "http (default), h2c: what the tasks speak; gRPC needs h2c",
     ),
     RouteOption("hsts", "hsts_s", _MaxAge(), "how long browsers use only HTTPS for the host; true is one year"),
+    RouteOption(
+        "redirects",
+        "redirects",
+        PairsOf("PATH:TARGET", normal_redirect),
+        "paths and prefixes with their targets, such as `/old: /new` or `/blog/*: https://blog.example.com/* 302`",
+    ),
+    RouteOption(
+        "headers",
+        "headers",
+        PairsOf("NAME:VALUE", normal_header),
+        "headers to set on the tasks' responses; an empty value removes the header",
+    ),
+    RouteOption("compress", "compress", Switch(), "responses of text types are compressed with gzip"),
+    RouteOption(
+        "rate_limit",
+        "rate_limit",
+        ListOf("RATE", normal_rate_limit),
+        "the requests that each client may send through one node: `100/s`, or `/login 5/m` for a path",
+    ),
 )
 #: The route options by name. ``host`` is also a key of a route, but is not listed here.
 ROUTE_OPTIONS: Final = {row.name: row for row in _ROWS}
+#: The options with which the proxy does the work of a web server. Nodes of orch 0.2.0 do not know them.
+WEB_RULES: Final = ("redirects", "headers", "compress", "rate_limit")
 
 
 def access_rule_words(route: Route) -> list[str]:
     """Returns the access rules of a route as ``KEY=VALUE`` words."""
-    return [f"{row.name}={text}" for row in _ROWS if row.is_access_rule for text in row.texts(route)]
+    return [word for row in _ROWS if row.is_access_rule for word in row.words(route)]
+
+
+def web_rule_words(route: Route) -> list[str]:
+    """Returns a route's `WEB_RULES` as ``KEY=VALUE`` words."""
+    return [word for name in WEB_RULES for word in ROUTE_OPTIONS[name].words(route)]

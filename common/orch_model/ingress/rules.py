@@ -5,10 +5,15 @@ The module also decides which hosts a team's domain covers.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import chain
+from typing import NamedTuple
 
 from orch_model.ingress.access_rule_syntax import access_rule_problems
+from orch_model.ingress.rate_limits import normal_rate_limit, rate_limit_conflicts
+from orch_model.ingress.redirects import normal_redirect, redirect_conflicts
+from orch_model.ingress.response_headers import header_conflicts, normal_header
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
 from orch_model.services.autoscale import autoscale_problem
@@ -20,9 +25,53 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Route
 
 
+class BadEntry(NamedTuple):
+    """An entry of a route's `redirects`, `headers` or `rate_limit` that is refused."""
+
+    option: str
+    #: The path of a redirect, the name of a header, or the text of a rate limit.
+    entry: str
+    #: What is wrong, and what to do about it.
+    problem: str
+
+
 def invalid_route_reason(route: Route) -> str:
     """Returns what is wrong with a route and what to do about it, or an empty string."""
-    return next(chain(_route_problems(route), _access_rule_problems(route)), "")
+    of_entries = (
+        f"{route_name(route)} cannot have {bad.entry!r} in {bad.option}: {bad.problem}" for bad in bad_entries(route)
+    )
+    return next(chain(_route_problems(route), _access_rule_problems(route), of_entries), "")
+
+
+def bad_entries(route: Route) -> list[BadEntry]:
+    """Returns the entries of a route's `redirects`, `headers` and `rate_limit` that are refused.
+
+    Conflicts between the entries, or with the route's path, are looked for only if each entry is valid on its own.
+    """
+    if malformed := list(_malformed_entries(route)):
+        return malformed
+    conflicts = {
+        "redirects": redirect_conflicts(route.host, route.path, route.redirects),
+        "headers": header_conflicts(route.headers),
+        "rate_limit": rate_limit_conflicts(route.path, route.rate_limit),
+    }
+    return [BadEntry(option, *each) for option, problems in conflicts.items() for each in problems.items()]
+
+
+def _malformed_entries(route: Route) -> Iterator[BadEntry]:
+    for option, normalise in (("redirects", normal_redirect), ("headers", normal_header)):
+        for name, value in sorted(getattr(route, option).items()):
+            try:
+                if (normal := normalise(name, value)) != (name, value):
+                    yield BadEntry(option, name, f"write {': '.join(normal)}")
+            except ValueError as error:
+                yield BadEntry(option, name, str(error))
+    for text in route.rate_limit:
+        try:
+            if normal_rate_limit(text) != text:
+                yield BadEntry("rate_limit", text, f"write {normal_rate_limit(text)}")
+        except ValueError as error:
+            yield BadEntry("rate_limit", text, str(error))
 
 
 def _route_problems(route: Route) -> Iterator[str]:
@@ -39,6 +88,8 @@ def _route_problems(route: Route) -> Iterator[str]:
         yield f"{name} redirects, so it takes no port and no strip_path: remove them"
     if route.redirect and (route.sticky or route.protocol):
         yield f"{name} redirects, so sticky and protocol do not apply: remove them"
+    if route.redirect and (route.headers or route.compress):
+        yield f"{name} redirects, so headers and compress do not apply: remove them"
     if route.strip_path and not route.path:
         yield f"{name} has strip_path but no path: add one, or remove strip_path"
 
@@ -113,6 +164,10 @@ def _routes_problem(spec: ServiceSpec) -> str:
     network_mode = spec.task.container.namespaces.network
     if network_mode in (HOST, NONE) and routes_to_tasks(spec):
         return f"routes cannot reach tasks with network_mode {network_mode}: remove one of them"
+    limits_by_host = Counter(route.host for route in spec.endpoint.routes for _ in route.rate_limit)
+    for host, count in limits_by_host.items():
+        if count > defaults.HOST_RATE_LIMITS:
+            return f"the routes of {host} have {count} rate limits: keep at most {defaults.HOST_RATE_LIMITS}"
     return ""
 
 

@@ -32,6 +32,11 @@ def is_valid_path(path: str) -> bool:
     return _PATH.fullmatch(path) is not None
 
 
+def is_below(path: str, parent: str) -> bool:
+    """Returns whether a path is `parent` or below it, as ``/api/x`` is below ``/api``. All paths are below ""."""
+    return f"{path}/".startswith(f"{parent}/")
+
+
 def is_wildcard(host: str) -> bool:
     """Returns whether a host is a wildcard such as ``*.example.com``, which matches exactly one further label."""
     return host.startswith("*.")

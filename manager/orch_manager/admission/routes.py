@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import NamedTuple
 
-from orch_manager.admission.route_nodes import check_route_nodes
+from orch_manager.admission.route_nodes import check_route_nodes, check_web_rule_support
 from orch_manager.state.dns_zones import lacks_zone, zone_advice
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
@@ -53,6 +53,8 @@ class _Load(NamedTuple):
     tasks: int
     #: The hosts that have or will get access rules, each with the largest number of `allow_ips` ranges in its rules.
     protected: dict[str, int]
+    #: The number of redirects and rate limits of each route, by its name.
+    path_rules: dict[str, int]
 
 
 def admit_routes(
@@ -91,8 +93,9 @@ def admit_routes(
                 warnings += _check_certificate(problem_of, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
             after.add(claim)
-        if not request.is_rollback:  # The removal of a DNS zone must not prevent a rollback.
+        if not request.is_rollback:  # The removal of a DNS zone, or an old node, must not prevent a rollback.
             _check_wildcards(reader, new, before, after, what)
+            check_web_rule_support(reader, writes, what)
         _check_redirects(after, {claim.route.host for claim in (*old, *new)}, what)
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))
@@ -129,7 +132,7 @@ def _conflict(claim: Claim, existing: Claim, request: RequestContext) -> tuple[s
 def _check_totals(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], request: RequestContext, what: str
 ) -> None:
-    """Enforces a team's limits on hosts, routes, proxy servers and `allow_ips` ranges.
+    """Enforces a team's limits on hosts, routes, proxy servers, `allow_ips` ranges, redirects and rate limits.
 
     The limits leave room for other stacks in the ACME CA's rate limits and in the proxy. Only an increase is rejected,
     so a team that is above a limit may keep what it has.
@@ -149,6 +152,7 @@ def _check_totals(
         "routes": defaults.TEAM_ROUTES,
         "routes times tasks": defaults.TEAM_SERVERS,
         "ranges in allow_ips": defaults.TEAM_ALLOWED_RANGES,
+        "redirects and rate limits": defaults.TEAM_PATH_RULES,
     }
     causes = _last_additions(stored.values(), [route for spec, _ in writes for route in spec.endpoint.routes])
     for (noun, limit), had, has, route in zip(limits.items(), before, after, causes, strict=True):
@@ -157,15 +161,16 @@ def _check_totals(
             raise PermissionDenied(what, reason, "remove some first", denial=Denial.QUOTA, route=route)
 
 
-def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple[str, str, str, str]:
-    """Returns the route to blame in an error for each of the four `_totals`.
+def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple[str, ...]:
+    """Returns the route to blame in an error for each of the `_totals`.
 
     That is the name of the last of `routes` that increases the total, or an empty string if none does.
     """
     known = {each for load in stored for each in load.routes}
     hosts = {host for host, _ in known}
     ranges = _largest(item for load in stored for item in load.protected.items())
-    new_host = new_route = more_ranges = ""
+    path_rules = _largest(item for load in stored for item in load.path_rules.items())
+    new_host = new_route = more_ranges = more_path_rules = ""
     for route in routes:
         if route.host not in hosts:
             new_host = route_name(route)
@@ -173,11 +178,17 @@ def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple
             new_route = route_name(route)
         if len(route.access_rules.allow_ips) > ranges.get(route.host, 0):
             more_ranges = route_name(route)
-    return new_host, new_route, new_route, more_ranges
+        if _count_path_rules(route) > path_rules.get(route_name(route), 0):
+            more_path_rules = route_name(route)
+    return new_host, new_route, new_route, more_ranges, more_path_rules
 
 
-def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
-    """Returns how many hosts, routes, proxy servers (routes times tasks) and `allow_ips` ranges services need.
+def _count_path_rules(route: Route) -> int:
+    return len(route.redirects) + len(route.rate_limit)
+
+
+def _totals(loads: Collection[_Load]) -> tuple[int, ...]:
+    """Returns how many hosts, routes, proxy servers (routes times tasks), ranges and path rules services need.
 
     A wildcard's routes count again for each protected host that matches the wildcard, because copies of them will serve
     that host if it loses its own routes.
@@ -194,11 +205,12 @@ def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
     hosts = {host for host, _ in routes}
     hosts |= {host for host, wildcard in wildcards.items() if wildcard in hosts}
     servers = sum(count_with_copies(load.routes) * load.tasks for load in loads)
-    return len(hosts), count_with_copies(routes), servers, sum(ranges.values())
+    path_rules = _largest(item for load in loads for item in load.path_rules.items())
+    return len(hosts), count_with_copies(routes), servers, sum(ranges.values()), sum(path_rules.values())
 
 
 def _largest(counts: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """Returns the largest count for each host, given (host, count) pairs."""
+    """Returns the largest count for each name, given (name, count) pairs."""
     return dict(sorted(counts))
 
 
@@ -224,7 +236,8 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
     if current is not None:
         host_rules += ((host, kept.access_rules) for host, kept in current.protected_hosts.items())
     protected = _largest((host, len(rules.allow_ips)) for host, rules in host_rules)
-    return _Load({(route.host, route.path) for route in routes}, tasks, protected)
+    path_rules = _largest((route_name(route), _count_path_rules(route)) for route in routes)
+    return _Load({(route.host, route.path) for route in routes}, tasks, protected, path_rules)
 
 
 def _check_certificate(

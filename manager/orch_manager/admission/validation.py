@@ -80,6 +80,9 @@ def stack(spec: StackSpec) -> Problems:
     if (routes := sum(len(item.endpoint.routes) for item in spec.services)) > defaults.STACK_ROUTES:
         yield f"the services have {routes} routes in total and the limit is {defaults.STACK_ROUTES}: split the stack"
         return
+    if problem := _redirect_total_problem(spec.services):
+        yield problem
+        return
     kept = set(spec.kept_secrets)
     parts: tuple[tuple[str, Any, Any], ...] = (
         ("service", spec.services, lambda item: service(item, spec.name)),
@@ -145,13 +148,23 @@ def service(spec: ServiceSpec, stack_name: str = "") -> Problems:
         if has_range and not is_valid:
             yield f"{port.range_first}-{port.range_last} is not a valid range of ports for a standalone container"
     yield from _endpoint(spec.endpoint)
-    yield from filter(None, map(invalid_route_reason, spec.endpoint.routes))
+    if too_many := _redirect_total_problem([spec]):
+        yield too_many
+    else:
+        yield from filter(None, map(invalid_route_reason, spec.endpoint.routes))
     yield from (f"{name} is routed twice" for name in _duplicates(map(route_name, spec.endpoint.routes)))
     yield from (problem for _, problem in mismatches(spec))
     yield from (problem for _, problem in sidecar_problems(spec))
     yield from (problem for _, problem in schedule_problems(spec))
     yield from _task(spec.task)
     yield from _placeholders(spec)
+
+
+def _redirect_total_problem(specs: Iterable[ServiceSpec]) -> str:
+    total = sum(len(route.redirects) for spec in specs for route in spec.endpoint.routes)
+    if total <= defaults.STACK_REDIRECTS:
+        return ""
+    return f"the routes have {total} redirects and the limit is {defaults.STACK_REDIRECTS}: use prefixes such as /old/*"
 
 
 def _placeholders(spec: ServiceSpec) -> Problems:

@@ -315,6 +315,35 @@ DNS_RECORDS_KEPT: Final = _group.add(
 ROUTE_REDIRECTS: Final = _group.add(
     "length of a chain of redirects between routes", 10, "count", "limit", "a longer chain counts as a loop"
 )
+ROUTE_PATH_REDIRECTS: Final = _group.add(
+    "entries in the redirects of a route", 256, "count", "limit", "a prefix covers any number of paths"
+)
+ROUTE_HEADERS_BYTES: Final = _group.add(
+    "total size of the headers of a route", 4096, "bytes", "limit", "the proxy reserves this room in every response"
+)
+HOST_RATE_LIMITS: Final = _group.add(
+    "rate limits of a service's routes on one host", 64, "count", "limit", "each of those routes gets a copy of them"
+)
+RATE_LIMIT_COUNTERS: Final = _group.add(
+    "counters of rate limits on a node, for each of seconds, minutes and hours",
+    100_000,
+    "count",
+    "limit",
+    "a client has one for each limit and period; the oldest are dropped first",
+)
+WRONG_PASSWORDS_PER_MINUTE: Final = _group.add(
+    "wrong basic auth passwords per client and minute",
+    20,
+    "count",
+    "limit",
+    "on each ingress node; a page may send several requests with an outdated password",
+)
+PASSWORD_FLOOD_REQUESTS: Final = _group.add(
+    "wrong passwords for a host that count as a flood", 100, "count", "default", "more than typing errors explain"
+)
+PASSWORD_FLOOD_WINDOW_MS: Final = _group.add(
+    "period over which wrong passwords are added up", 600_000, "ms", "default", "a flood is reported for about as long"
+)
 CERTIFICATE_SKEW_MS: Final = _group.add(
     "how far in the future the validity of a route's own certificate may start",
     300_000,
@@ -336,6 +365,9 @@ TEAM_ROUTES: Final = _group.add("routes of a team", 256, "count", "limit", "all 
 TEAM_ALLOWED_RANGES: Final = _group.add(
     "ranges in allow_ips of all hosts of a team", 2048, "count", "limit", "each is up to 8 entries in every proxy"
 )
+TEAM_PATH_RULES: Final = _group.add(
+    "redirects and rate limits of all routes of a team", 2048, "count", "limit", "each is an entry in every proxy"
+)
 TEAM_SERVERS: Final = _group.add(
     "routes of a team, multiplied by their tasks",
     2000,
@@ -356,6 +388,9 @@ PROXY_BACKENDS: Final = _group.add(
     "count",
     "default",
     "when it is full, the proxy reloads with twice the capacity",
+)
+PROXY_COMPRESSING_BACKENDS: Final = _group.add(
+    "additional initial capacity of the proxy for routes with compress", 32, "count", "default", "it doubles too"
 )
 PROXY_START_MS: Final = _group.add(
     "time for the proxy to start or reload", 30_000, "ms", "limit", "a proxy that does not respond by then is restarted"

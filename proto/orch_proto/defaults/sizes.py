@@ -57,6 +57,9 @@ POD_SERVICES: Final = _group.add("services of a pod", 16, "count", "limit", "eac
 SERVICE_PORTS: Final = _group.add(
     "ports of a service or stack", 8192, "count", "limit", "the size of a node's port table"
 )
+STACK_REDIRECTS: Final = _group.add(
+    "entries in the redirects of a stack or a service", 4096, "count", "limit", "the leader checks each for loops"
+)
 STACK_ROUTES: Final = _group.add(
     "routes in a stack file",
     4096,

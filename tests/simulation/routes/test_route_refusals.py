@@ -52,6 +52,7 @@ async def refusal(world: World, text: str) -> str:
         ("host: a.test/x, port: 80", "", {"TEAM_ROUTES": 3}, "3 routes in"),
         ("host: a.test/x, port: 80", "", {"TEAM_SERVERS": 3}, "routes times tasks"),
         ("host: b.test, port: 80, allow_ips: '::1'", "", {"TEAM_ALLOWED_RANGES": 1}, "ranges in allow_ips"),
+        ("host: b.test, port: 80, redirects: {/a: /b}, rate_limit: 1/s", "", {"TEAM_PATH_RULES": 1}, "1 redirects and"),
     ],
 )
 def test_a_refusal_has_the_line_of_its_route(

@@ -63,7 +63,7 @@ def test_the_routes_of_covered_hosts_are_counted_without_listing_them() -> None:
             hashes += 1
             return super().__hash__()
 
-    wildcard = _Load({("*.x.test", CountedPath(f"/{n}")) for n in range(100)}, 2, {"*.x.test": 0})
-    below = _Load({("h0.x.test", ""), ("h0.x.test", "/0")}, 1, {f"h{n}.x.test": 1 for n in range(100)})
-    assert _totals([wildcard, below]) == (101, 101 * 100 + 1, 2 * 101 * 100 + 2, 100)
+    wildcard = _Load({("*.x.test", CountedPath(f"/{n}")) for n in range(100)}, 2, {"*.x.test": 0}, {})
+    below = _Load({("h0.x.test", ""), ("h0.x.test", "/0")}, 1, {f"h{n}.x.test": 1 for n in range(100)}, {})
+    assert _totals([wildcard, below]) == (101, 101 * 100 + 1, 2 * 101 * 100 + 2, 100, 0)
     assert hashes < 1000
