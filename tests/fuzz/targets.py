@@ -6,6 +6,7 @@ import gzip
 import hashlib
 import io
 import lzma
+import re
 import tarfile
 import tempfile
 from collections.abc import Callable, Sequence
@@ -16,6 +17,7 @@ import yaml
 from google.protobuf.message import DecodeError
 
 from fuzz.mutator import encode
+from orch_agent.ingress.web_rules import WebRules
 from orch_builder.errors import BuildError
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
@@ -34,7 +36,8 @@ from orch_manager.admission import validation
 from orch_model.builds import expand, file_patterns, git_checkout, session
 from orch_model.builds.dockerfile import mount_specs, parser, stages
 from orch_model.images import platforms
-from orch_model.ingress import one_line, options, passwords
+from orch_model.ingress import one_line, options, passwords, redirects
+from orch_model.ingress.rules import invalid_route_reason
 from orch_model.services import constraints
 from orch_model.templates import go_template
 from orch_model.templates.syntax import TemplateError
@@ -80,6 +83,18 @@ def routes(source: str) -> None:
     for route in one_line.parse_routes(source):
         words = options.access_rule_words(route)
         assert one_line.parse_routes(",".join(["a.test", *words]))[0].access_rules == route.access_rules
+        words = options.web_rule_words(route)
+        assert options.web_rule_words(one_line.parse_routes(",".join(["a.test", *words]))[0]) == words
+        if not invalid_route_reason(route):
+            entries = WebRules.of(route, [route]).entries()
+            assert all(re.fullmatch(r"[-\w/.~]+ [-\w/.~+=:]+", f"{key} {value}") for key, value in entries.items())
+
+
+def redirect(source: str) -> None:
+    path, _, target = source.partition("\n")
+    normal = redirects.normal_redirect(path, target)
+    assert redirects.normal_redirect(*normal) == normal
+    redirects.redirect_conflicts("a.test", "", dict([normal]))
 
 
 def dockerfile(source: str) -> None:
@@ -310,9 +325,12 @@ TARGETS = {
         [
             b"a.test,allow_ips=10.0.0.0/8,allow_ips=::1,forward_auth=b.test/v?a=%2C,public_paths=/x,hsts=1d",
             b"a.test,allow=::1,passwords=users b.test/x,protocol=h2c",
+            b'a.test,redirects="/a/*: https://b.test/*?c#d 302",redirects=/e:/f,compress=true',
+            b'a.test/b,headers="A: ""b"", c",headers=Server:,rate_limit=1/s,rate_limit="/b/c 5/m"',
         ],
         runs=300,
     ),
+    "redirect": Target(text(redirect), ValueError, [b"/a/*\nhttps://b.test:8/c/*?d#e 302", b"/%c3\xc3\xa9\n/a"]),
     "passwords": Target(passwords.parse_passwords, ValueError, [b"\xef\xbb\xbf# staff\r\nann:a:b\n\nbob:$2y\n"]),
     "address": Target(text(addresses.parse_address), InvalidArgument, [b"h.example:2377", b"[2001:db8::1]:1"]),
     "join-token": Target(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from orch_agent.ingress import route_entry
+from orch_agent.ingress import counters, route_entry, web_checks
 from orch_agent.ingress.access_rules import HAS_FORWARD_AUTH
 from orch_agent.ingress.error_pages import DOWN, TEMPLATE, TEXT
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
@@ -45,9 +45,34 @@ acl has_source src -m found
   http-request {_UNAVAILABLE} if !has_source !{{ var(txn.is_question) -m found }}
   http-request allow if !has_source"""
 
-#: The frontend's last rules for requests, which enforce the host's access rules. A request for a service that has no
-#: access rules on any host is already allowed by the first rule.
+_MINUTE_TABLE: Final = counters.table(60)
+#: The rules that limit a client's wrong passwords. Beyond the limit, a right password is refused too, or the client
+#: could keep guessing. The exception is a password with which it has already signed in, so that one person does not
+#: lock out all colleagues behind the same NAT.
+_LIMIT_PASSWORDS: Final = rf"""acl is_right var(txn.has_password) -m found
+  http-request set-var(req.sign_in) {counters.key("req.digest")} if is_right
+  http-request set-var(req.now) date \
+if {{ var(req.given) -m found }} !{{ var(req.sign_in),in_table({counters.SIGNED_IN_TABLE}) }}
+  acl is_attempt var(req.now) -m found
+  http-request set-var(req.attempts) var(req.now),div(60),concat(/,txn.rules_id) if is_attempt
+  http-request set-var(req.attempts) {counters.key("req.attempts")} if is_attempt
+  http-request set-var(req.is_blocked) bool(1) \
+if is_attempt {{ var(req.attempts),table_gpc0({_MINUTE_TABLE}) ge {defaults.WRONG_PASSWORDS_PER_MINUTE} }}
+  acl is_blocked var(req.is_blocked) -m found
+  http-request track-sc2 {route_entry.field("backend")} table {counters.WRONG_PASSWORDS_TABLE} \
+if is_attempt !is_right || is_blocked
+  http-request return status 429 hdr Retry-After %[var(req.now),mod(60),neg,add(60)] \
+{TEXT} "too many wrong passwords\n" if is_blocked
+  {counters.increment("var(req.attempts)", "is_attempt !is_right", {_MINUTE_TABLE: ""})}
+  {counters.increment("var(req.sign_in)", "is_attempt is_right", {counters.SIGNED_IN_TABLE: ""})}"""
+
+#: The frontend's last rules for requests, which enforce the route's rate limit, then the host's access rules, and then
+#: the route's redirects. The first rule already allows a request if its route has no web rules, and its service has no
+#: access rules on any host.
 CHECK: Final = rf"""acl is_open {route_entry.lacks("rules_id")}
+  http-request allow if is_open {{ {route_entry.lacks("service_protection", "web_rules_id")} }}
+  {web_checks.FIND_AND_LIMIT}
+  {web_checks.REDIRECT} is_open
   http-request allow if is_open {{ {route_entry.lacks("service_protection")} }}
   # Removes forged identity and path headers. If a service has forward auth on any host, they are removed on its
   # unprotected hosts too, because the application trusts these headers on all its hosts.
@@ -81,18 +106,24 @@ if {{ var(txn.path) -m reg {_PLAIN_PATH} }}
   # Reduces the request target to its path and query, because a simple server would treat an absolute URL as a path.
   http-request set-uri %[pathq] if {{ var(req.is_public) -m found }}
   {_CLOSE_AFTER_BODY} {{ var(req.is_public) -m found }}
+  {web_checks.REDIRECT} {{ var(req.is_public) -m found }}
   http-request allow if {{ var(req.is_public) -m found }}
   # Marks protected responses as private, because a CDN in front would otherwise cache them and serve them to anyone.
   http-request set-var(txn.is_private) bool(1) if from_proxy
+  http-request set-var(txn.edits_response) bool(1) if from_proxy
+  http-response allow unless {{ var(txn.edits_response) -m found }}
+  {web_checks.SET_HEADERS}
   http-response add-header Cache-Control private if {{ var(txn.is_private) -m found }}
 
   http-request set-var-fmt(req.address) %[var(txn.client),hex,length]/%[var(txn.client),hex] if needs_address
   http-request return status 403 {TEMPLATE} "this site is closed to your address, %[var(txn.client)]\n" \
 if needs_address !{{ var(txn.rules_id),concat(/allow/,req.address),{_LOOKUP} -m found }}
+  {_LIMIT_PASSWORDS}
   http-request return status 401 hdr WWW-Authenticate 'Basic realm="restricted", charset="UTF-8"' \
 {TEXT} "this site needs a name and a password\n" if needs_password !{{ var(txn.has_password) -m found }}
   http-request lua.forward_auth if needs_forward_auth
-  http-request {_UNAVAILABLE} if needs_forward_auth !{{ var(txn.admitted) -m found }}"""
+  http-request {_UNAVAILABLE} if needs_forward_auth !{{ var(txn.admitted) -m found }}
+  {web_checks.REDIRECT} {{ var(txn.route) -m found }}"""
 
 #: The backend's rules for a request whose access rules changed while it was queued. A 307 redirect makes the client
 #: repeat the request. Forwarding it to the successor socket would fail open: if that socket accepts no connection,

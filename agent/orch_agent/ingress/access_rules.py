@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable
 from ipaddress import ip_network
 from typing import Final
 
@@ -20,9 +19,6 @@ from orch_proto.dispatcher_pb2 import AssignedAccessRules, ServiceEndpoints
 
 _SALT: Final = re.compile(r"[A-Za-z0-9]{0,128}")
 _DIGEST_BYTES: Final = 32
-#: How long unused access rules stay in the map. A request that has just read a route's previous entry must still find
-#: the access rules that the entry refers to.
-_KEEP_S: Final = 1.0
 #: The values of `RouteEntry.service_protection`. The strings keep their old wording, because the maps of a running
 #: proxy contain them.
 HAS_FORWARD_AUTH: Final = "login"
@@ -116,28 +112,3 @@ def _address_prefixes(text: str) -> list[str]:
     digits = (subnet.prefixlen + 3) // 4
     starts = (part.network_address.packed.hex().upper() for part in subnet.subnets(new_prefix=4 * digits))
     return [f"{len(start)}/{start[:digits]}" for start in starts]
-
-
-class UnusedAccessRules:
-    """Finds the entries in the map of access rules that can be removed, because no route refers to them any more."""
-
-    def __init__(self) -> None:
-        #: Whether the map may contain unused access rules. Set it when a route stops referring to its access rules.
-        self.may_exist = True
-        self._since_s: dict[str, float] = {}
-
-    def expired(self, keys: Iterable[str], in_use: Iterable[str], now_s: float) -> list[str]:
-        """Returns the map keys of the access rules that have been unused for at least `_KEEP_S`.
-
-        Args:
-            keys: all keys in the map of access rules.
-            in_use: the IDs of the access rules that routes refer to.
-            now_s: the current time on the monotonic clock.
-        """
-        if not self.may_exist:
-            return []
-        used = set(in_use)
-        names = {key: key.partition("/")[0] for key in keys}
-        self._since_s = {name: self._since_s.get(name, now_s) for name in set(names.values()) - used}
-        self.may_exist = bool(self._since_s)
-        return [key for key, name in names.items() if now_s - self._since_s.get(name, now_s) >= _KEEP_S]

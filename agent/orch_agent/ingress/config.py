@@ -9,13 +9,16 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Iterable, Mapping
+from enum import StrEnum
 from typing import Final
 
-from orch_agent.ingress import access_checks, error_pages, front_rules, route_entry, sticky
+from orch_agent.ingress import access_checks, counters, error_pages, front_rules, route_entry, sticky, web_checks
 from orch_agent.ingress.desired import ServerKey, address_pattern
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_agent.ingress.maps import DRAINING, HOSTS_MAP, QUEUE_MAP, ROUTES_MAP, SETTINGS_MAP, STOPPED, TRUSTED_MAP
 from orch_model.usage import RESPONSE_BOUNDS_MS
+from orch_proto import defaults
+from orch_proto.types_pb2 import Route
 
 #: The stick table that counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
@@ -122,6 +125,11 @@ _COUNT_TIME: Final = "\n  ".join(
 ACCESS_SCRIPT_FILE: Final = "guards.lua"
 #: The file of the Lua script that queues requests. Like the other files on a node, it keeps its older name.
 QUEUE_SCRIPT_FILE: Final = "hold.lua"
+_WEB_SCRIPT_FILE: Final = "web_rules.lua"
+#: The room in HAProxy's buffers for the headers that rules add, including a route's `headers` and their overhead. The
+#: rest of a buffer limits the headers that clients and tasks may send.
+_REWRITE_BYTES: Final = 1280 + defaults.ROUTE_HEADERS_BYTES
+_BUFFER_BYTES: Final = 31 * 1024 + _REWRITE_BYTES
 _LOOPBACK: Final = ("127.0.0.0/8", "::1")
 #: The private address ranges: RFC 1918, RFC 6598 (which VPNs use), RFC 4193 and link-local addresses.
 _PRIVATE: Final = (
@@ -160,13 +168,15 @@ _MAIN: Final = rf"""
 global
   fd-hard-limit 50000
   hard-stop-after 1h
-  tune.bufsize 32768
+  tune.bufsize {_BUFFER_BYTES}
+  tune.maxrewrite {_REWRITE_BYTES}
   tune.http.maxhdr 256
   stats socket "$RUNTIME_SOCKET" level admin
   stats timeout 1h
   default-path origin "$DIRECTORY"
   lua-load-per-thread "$DIRECTORY/{QUEUE_SCRIPT_FILE}"
   lua-load-per-thread "$DIRECTORY/{ACCESS_SCRIPT_FILE}"
+  lua-load-per-thread "$DIRECTORY/{_WEB_SCRIPT_FILE}"
   log ring@{LOG_RING} local0
   ssl-default-bind-options ssl-min-ver TLSv1.2
 
@@ -271,9 +281,11 @@ frontend {TIMES_TABLE} from clients
   stick-table type string len 16 size 100k store gpc({len(RESPONSE_BOUNDS_MS)})
 frontend {FAILED_CALLS_TABLE} from clients
   stick-table type string len 128 size 50k store conn_cnt
+{counters.TABLES}
 
 defaults relay
   mode http
+  option http-no-delay
   timeout connect 5s
   timeout server 1h
 
@@ -291,6 +303,8 @@ defaults route
   mode http
   balance roundrobin
   http-reuse safe
+  # Without this option, HAProxy 3.0 lets each part of a stream to an HTTP/1.1 client wait 200 ms for more.
+  option http-no-delay
   option abortonclose
   retries 3
   option redispatch 1
@@ -388,17 +402,20 @@ def fixed_files(queue_timeout_ms: int, connection_limit: int, local_clients: Ite
     """
     queue_script = route_entry.LUA_FIELDS + _QUEUE_SCRIPT.replace("QUEUE_TIMEOUT_MS", str(queue_timeout_ms))
     access_script = access_checks.script(queue_timeout_ms)
+    web_script = web_checks.script()
     main = _MAIN.replace("CONNECTION_LIMIT", str(connection_limit))
     local = (*_LOOPBACK, *local_clients)
     acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)
     acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)
     main = main.replace("CLIENT_ACLS", "\n".join(acls))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
-    checksum = zlib.crc32("".join((queue_script, access_script, main, *error_pages.FILES.values())).encode())
+    texts = (queue_script, access_script, web_script, main, web_checks.COMPRESS, *error_pages.FILES.values())
+    checksum = zlib.crc32("".join(texts).encode())
     return {
         **error_pages.FILES,
         QUEUE_SCRIPT_FILE: queue_script,
         ACCESS_SCRIPT_FILE: access_script,
+        _WEB_SCRIPT_FILE: web_script,
         CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",
         # This file is read last, so errors in the other files are still printed.
         f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",
@@ -421,10 +438,31 @@ def server_options(server: ServerKey) -> str:
     return f"{_POOL_OPTIONS} {_H2C_OPTIONS}" if server.is_h2c else _POOL_OPTIONS
 
 
+class BackendKind(StrEnum):
+    """The kinds of backend for routes. A backend's name is the value of its kind, followed by a number.
+
+    HAProxy cannot turn a backend's compression on or off while it runs, so routes with `compress` have their own kind.
+    """
+
+    PLAIN = "b"
+    COMPRESSING = "z"
+
+    @classmethod
+    def of_backend(cls, name: str) -> BackendKind:
+        """Returns the kind of the backend with this name."""
+        return cls(name[0])
+
+    @classmethod
+    def for_route(cls, route: Route) -> BackendKind:
+        """Returns the kind of backend that a route needs."""
+        return cls.COMPRESSING if route.compress else cls.PLAIN
+
+
 def backend_file(backend: str, servers: Iterable[tuple[ServerKey, str, int]] = ()) -> tuple[str, str]:
     """Returns the file name and content of a backend's configuration, given each server's key, address and weight."""
+    compression = web_checks.COMPRESS if BackendKind.of_backend(backend) is BackendKind.COMPRESSING else ""
     return f"{BACKENDS_DIRECTORY}/{backend}.cfg", (
-        f"backend {backend} from route\n  {_SUCCESSOR_SERVER} weight 0\n"
+        f"backend {backend} from route\n{compression}  {_SUCCESSOR_SERVER} weight 0\n"
         f"  use-server {SUCCESSOR} if {{ var(txn.is_passed_on) -m found }}\n"
         f"  {sticky.USE_SERVER}\n"
         + "".join(

@@ -18,15 +18,16 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
 from orch_agent.errors import LinkRefused
-from orch_agent.ingress import config, desired, sticky
+from orch_agent.ingress import config, counters, desired, sticky
 from orch_agent.ingress.certificate_list import CertificateList
+from orch_agent.ingress.config import BackendKind
 from orch_agent.ingress.connections import abort_connections
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.dropped import DROPPED, count_dropped, with_dropped_as_errors
 from orch_agent.ingress.maps import DRAINING, EMPTY, HOSTS_MAP, MAPS, QUEUE_MAP, ROUTES_MAP, STICKY_MAP, STOPPED, Map
 from orch_agent.ingress.process import HaproxyFiles
-from orch_agent.ingress.reports import COUNTERS, FAILED_CALLS, TIME_COUNTERS, Sample
+from orch_agent.ingress.reports import COUNTERS, FAILED_CALLS, TIME_COUNTERS, WRONG_PASSWORDS, Sample
 from orch_agent.ingress.route_table import RouteTable
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_agent.network.route_endpoints import RouteEndpoint
@@ -99,6 +100,13 @@ class Backend:
     #: When the route was removed, on the monotonic clock. None while the route exists.
     removed_at_s: float | None = None
 
+    def route_among(self, routes: Mapping[RouteKey, Route]) -> Route | None:
+        """Returns the route that this backend serves, or None if that is gone or now needs another kind of backend."""
+        route = routes.get(self.route) if self.route else None
+        if route is None or BackendKind.for_route(route) is not BackendKind.of_backend(self.name):
+            return None
+        return route
+
 
 def _ports(
     route: Route, endpoints: Sequence[RouteEndpoint], service: dispatcher.ServiceEndpoints
@@ -154,7 +162,7 @@ class Driver:
         self.is_preparing = True
         #: The backends that are in use, by name. `free` has the names of the spare backends.
         self.backends: dict[str, Backend] = {}
-        self.free: list[str] = []
+        self.free: dict[BackendKind, list[str]] = {kind: [] for kind in BackendKind}
         #: The backends of each service, by service ID and backend name. It includes those of removed routes.
         self._by_service: dict[str, dict[str, Backend]] = {}
         #: The IDs of the services that have a draining server or backend.
@@ -184,13 +192,13 @@ class Driver:
             if not is_route_backend or name in self.backends:
                 continue
             if row[_OPEN_REQUESTS] == "0":
-                self.free.append(name)
+                self.free[BackendKind.of_backend(name)].append(name)
             # The backend still has queued requests for a removed route. They must not reach the tasks of the next route
             # that would take it.
             else:
                 self._use(name, _UNKNOWN_SERVICE).removed_at_s = time.monotonic()
                 self.draining.add(_UNKNOWN_SERVICE)
-        self._unsaved_backends = {*self.backends, *self.free}
+        self._unsaved_backends = set(self.backends).union(*self.free.values())
 
     @property
     def services(self) -> set[str]:
@@ -202,14 +210,22 @@ class Driver:
         self._by_service.setdefault(service_id, {})[name] = backend
         return backend
 
-    def save(self, extra_backends: int = 0) -> None:
-        """Writes the changed backends, maps and certificate list to HAProxy's files.
+    def save_more_backends(self, needed: Counter[BackendKind]) -> None:
+        """Like `save`, but also writes spare backends of each kind that has fewer free ones than are needed.
 
-        Also writes the files of `extra_backends` additional spare backends, which take effect with the next reload.
+        They at least double the capacity for that kind, and take effect with the next reload.
         """
+        for kind, free in self.free.items():
+            if needed[kind] > len(free):
+                in_use = sum(1 for name in self.backends if BackendKind.of_backend(name) is kind)
+                first = in_use + len(free)
+                numbers = range(first, first + max(needed[kind], in_use))
+                self._unsaved_backends.update(f"{kind}{number}" for number in numbers)
+        self.save()
+
+    def save(self) -> None:
+        """Writes the changed backends, maps and certificate list to HAProxy's files."""
         changed, self._unsaved_backends = self._unsaved_backends, set()
-        count = len(self.backends) + len(self.free)
-        changed.update(f"b{number}" for number in range(count, count + extra_backends))
         for name in changed:
             servers = self.backends.get(name, Backend(name)).servers
             enabled = [(key, each.address, each.weight) for key, each in servers.items() if each.weight]
@@ -247,9 +263,19 @@ class Driver:
             for key, server in backend.servers.items():
                 await self._set_server(backend, key, replace(server, weight=0))
 
-    def missing_backends(self, routes: Collection[RouteKey], service_id: str) -> int:
-        """Returns how many of a service's routes have no backend yet."""
-        return len(set(routes) - {backend.route for backend in self._by_service.get(service_id, {}).values()})
+    def _without_backend(self, routes: Mapping[RouteKey, Route], service_id: str) -> dict[RouteKey, BackendKind]:
+        """Returns the routes of a service that have no suitable backend yet, each with the kind that it needs."""
+        backends = self._by_service.get(service_id, {}).values()
+        present = {backend.route for backend in backends if backend.route_among(routes)}
+        return {key: BackendKind.for_route(route) for key, route in routes.items() if key not in present}
+
+    def missing_backends(self, routes: Mapping[RouteKey, Route], service_id: str) -> Counter[BackendKind]:
+        """Returns how many more backends of each kind a service's routes need."""
+        return Counter(self._without_backend(routes, service_id).values())
+
+    def has_free(self, needed: Counter[BackendKind]) -> bool:
+        """Returns whether there are that many spare backends of each kind."""
+        return all(count <= len(self.free[kind]) for kind, count in needed.items())
 
     async def set_service(
         self, service_id: str, routes: Mapping[RouteKey, Route], service: dispatcher.ServiceEndpoints
@@ -263,9 +289,8 @@ class Driver:
             the service keeps those of its tasks that HAProxy already has. Also False if HAProxy must reload before it
             can enforce the service's access rules.
         """
-        present = {backend.route for backend in self._by_service.get(service_id, {}).values()}
-        for key in routes.keys() - present:
-            backend = self._use(self.free.pop(0), service_id)
+        for key, kind in self._without_backend(routes, service_id).items():
+            backend = self._use(self.free[kind].pop(0), service_id)
             # HAProxy cannot reset the counters left by the backend's previous route, so take them as the baseline.
             self._sample(backend, None, (await self._read_rows(backend.name))[backend.name, _ROUTE_ROW])
             backend.route = key
@@ -285,8 +310,13 @@ class Driver:
         except LinkRefused as error:
             log.warning("ingress.tasks_refused", service=service_id, why=str(error))
             is_complete = False
-        for backend in self._by_service.get(service_id, {}).values():
-            route = routes.get(backend.route) if backend.route else None
+
+        # A route that changes its kind of backend must lead to the new backend before the old one gives it up.
+        def is_replaced(backend: Backend) -> bool:
+            return backend.route in routes and backend.route_among(routes) is None
+
+        for backend in sorted(self._by_service.get(service_id, {}).values(), key=is_replaced):
+            route = backend.route_among(routes)
             servers = _servers(service_id, service, route, ports.get(backend.route, {}), addresses) if route else {}
             backend.draining = backend.servers.keys() - servers.keys()
             backend.stopping = stopping
@@ -407,7 +437,7 @@ class Driver:
             if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW][_OPEN_REQUESTS] == "0":
                 self._report_final(backend, None, rows[backend.name, _ROUTE_ROW])
                 del backends[backend.name], self.backends[backend.name]
-                self.free.append(backend.name)
+                self.free[BackendKind.of_backend(backend.name)].append(backend.name)
         if (remaining := self._targets(service_id)) != targets:
             await self._network.set_route_targets(service_id, remaining)
         if not any(backend.draining or backend.removed_at_s for backend in backends.values()):
@@ -463,6 +493,8 @@ class Driver:
         rows = await self.api.stat(_COLUMNS, backend or "-1")
         for name, times in (await self.api.table(config.TIMES_TABLE, backend)).items():
             rows[name, _ROUTE_ROW] |= times
+        for name, entry in (await self.api.table(counters.WRONG_PASSWORDS_TABLE, backend)).items():
+            rows[name, _ROUTE_ROW][WRONG_PASSWORDS] = entry["conn_cnt"]
         for key, entry in (await self.api.table(config.FAILED_CALLS_TABLE)).items():
             name, _, server = key.partition("/")
             if (name, server) in rows:
@@ -477,7 +509,7 @@ class Driver:
         now = Counter(
             {
                 name: int(row[name])
-                for name in (*COUNTERS, *TIME_COUNTERS, FAILED_CALLS)
+                for name in (*COUNTERS, *TIME_COUNTERS, FAILED_CALLS, WRONG_PASSWORDS)
                 if row.get(name, "") not in ("", "0")
             }
         )
@@ -489,7 +521,7 @@ class Driver:
             now[DROPPED] = max(before[DROPPED], count_dropped(now, in_flight))
         self._counted[key] = now
         streams = int(row.get(_OPEN_STREAMS, 0))
-        return Sample(backend.route, server, now - before, in_flight, streams) if backend.route else None
+        return Sample(backend.route, server, now - before, in_flight, streams, backend.name) if backend.route else None
 
     def _report_final(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> None:
         if (sample := self._sample(backend, server, row)) is not None:

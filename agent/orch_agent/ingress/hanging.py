@@ -35,7 +35,7 @@ class HangDetector:
     """Detects hanging tasks by tracking how long each has received requests without answering any."""
 
     def __init__(self) -> None:
-        self._silences: dict[tuple[RouteKey, ServerKey], _Silence] = {}
+        self._silences: dict[tuple[str, RouteKey, ServerKey], _Silence] = {}
 
     def hung_requests(self, samples: Sequence[Sample], now_s: float) -> Counter[tuple[RouteKey, int]]:
         """Returns how many requests are newly found to have gone to a task that hangs, by route and revision.
@@ -48,7 +48,7 @@ class HangDetector:
         for sample in samples:
             if sample.server is None or sample.route in unconnected or not _REACTIONS.isdisjoint(sample.increase):
                 continue
-            key = (sample.route, sample.server)
+            key = (sample.backend, sample.route, sample.server)
             if key not in before and "stot" not in sample.increase:
                 continue
             silence = self._silences[key] = before.get(key, _Silence(now_s))

@@ -5,7 +5,7 @@ Maps are HAProxy's key-value tables. They contain the routes and the other setti
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from orch_agent.ingress.runtime_api import RuntimeApi
@@ -17,6 +17,8 @@ HOSTS_MAP: Final = "hosts.map"
 #: Contains the access rules; see `orch_agent.ingress.access_rules.entries`. The longest matching key wins. The file
 #: keeps its old name, because a running proxy identifies the map by that name.
 ACCESS_RULES_MAP: Final = "guards.map"
+#: Contains the redirects, headers and rate limits; see `orch_agent.ingress.web_rules`. The longest matching key wins.
+WEB_RULES_MAP: Final = "web_rules.map"
 #: Has three kinds of entries for each backend with sticky sessions, where NAME and VALUE are those of the cookie:
 #: ``BACKEND`` to ``NAME@BACKEND``, ``VALUE@BACKEND`` to a server, and ``SERVER/NAME@BACKEND`` to that server's cookie.
 STICKY_MAP: Final = "sticky.map"
@@ -29,8 +31,11 @@ QUEUE_MAP: Final = "holding.map"
 #: The values in the queue map. With DRAINING, requests wait twice as long as with EMPTY, because a replacement may have
 #: to wait for a draining task. With STOPPED, the service is stopped and requests are answered at once.
 EMPTY, DRAINING, STOPPED = "empty", "draining", "stopped"
-#: All maps, in the order in which their files are written. Access rules are saved before the route that refers to them.
-MAPS: Final = (ACCESS_RULES_MAP, SETTINGS_MAP, TRUSTED_MAP, STICKY_MAP, ROUTES_MAP, HOSTS_MAP, QUEUE_MAP)
+#: All maps, in the order in which their files are written. Rules are saved before the route that refers to them.
+MAPS: Final = (ACCESS_RULES_MAP, WEB_RULES_MAP, SETTINGS_MAP, TRUSTED_MAP, STICKY_MAP, ROUTES_MAP, HOSTS_MAP, QUEUE_MAP)
+#: How long unused rules stay in their map. A request that has just read a route's previous entry must still find the
+#: rules that the entry refers to.
+_KEEP_S: Final = 1.0
 
 
 class Map:
@@ -89,3 +94,31 @@ class Map:
         if self.exists:
             await self._api.replace_map(self._name, self.entries)
         self.is_saved = False
+
+
+class UnusedRules:
+    """Finds the entries in the map of access rules or of web rules that no route refers to any more.
+
+    Each key in those maps starts with the ID of its rules and a slash.
+    """
+
+    def __init__(self) -> None:
+        #: Whether the map may contain unused rules. Set it when a route stops referring to its rules.
+        self.may_exist = True
+        self._since_s: dict[str, float] = {}
+
+    def expired(self, keys: Iterable[str], in_use: Iterable[str], now_s: float) -> list[str]:
+        """Returns the map keys of the rules that have been unused for at least `_KEEP_S`.
+
+        Args:
+            keys: all keys in the map.
+            in_use: the IDs of the rules that routes refer to.
+            now_s: the current time on the monotonic clock.
+        """
+        if not self.may_exist:
+            return []
+        used = set(in_use)
+        names = {key: key.partition("/")[0] for key in keys}
+        self._since_s = {name: self._since_s.get(name, now_s) for name in set(names.values()) - used}
+        self.may_exist = bool(self._since_s)
+        return [key for key, name in names.items() if now_s - self._since_s.get(name, now_s) >= _KEEP_S]

@@ -202,7 +202,11 @@ class HaproxyProcess:
             directory.chmod(mode)
         files = dict.fromkeys((*MAPS, config.CERTIFICATE_LIST), "") | self._fixed
         files[CONFIG_FILE] = config.preparing_config(self._fixed[CONFIG_FILE])
-        files.update(config.backend_file(f"b{number}") for number in range(self._options.backends))
+        spare = {
+            config.BackendKind.PLAIN: self._options.backends,
+            config.BackendKind.COMPRESSING: min(self._options.backends, defaults.PROXY_COMPRESSING_BACKENDS),
+        }
+        files.update(config.backend_file(f"{kind}{number}") for kind in spare for number in range(spare[kind]))
         files[LAUNCH_FILE] = self._launch(haproxy)  # This file is written last, because it marks HAProxy as enabled.
         for name, text in files.items():
             self.files.write(name, text)

@@ -18,6 +18,9 @@ COUNTERS: Final = ("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt", "srv_
 TIME_COUNTERS: Final = tuple(f"gpc{bucket}" for bucket in range(len(RESPONSE_BOUNDS_MS)))
 #: An additional counter of a server: the number of its failed gRPC calls. They are also counted as 2xx responses.
 FAILED_CALLS: Final = "failed_calls"
+#: An additional counter of a whole route: the requests that were refused because of their password. No other counter
+#: includes them.
+WRONG_PASSWORDS: Final = "wrong_passwords"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,8 @@ class Sample:
     in_flight: int
     #: For a server: how many of the open requests are WebSockets or event streams.
     streams: int = 0
+    #: The name of the backend. A route has two for a moment after `compress` has changed, with the same servers.
+    backend: str = ""
 
 
 @dataclass(frozen=True, slots=True)

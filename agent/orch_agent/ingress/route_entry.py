@@ -30,6 +30,8 @@ class RouteEntry(NamedTuple):
     rules_id: str = ""
     #: The strongest protection among the service's hosts. See `orch_agent.ingress.access_rules.of_service`.
     service_protection: str = ""
+    #: The ID of the route's redirects, headers and rate limits, or "" if it has none.
+    web_rules_id: str = ""
 
     @classmethod
     def parse(cls, text: str) -> RouteEntry:
@@ -59,12 +61,13 @@ def has(name: str) -> str:
     return f"var(txn.route) -m reg ^{'[^:]*:' * _fields_before(name)}[^:]"
 
 
-def lacks(name: str) -> str:
-    """Returns an HAProxy ACL test that is true if a field of the current request's route is empty or missing.
+def lacks(*names: str) -> str:
+    """Returns an HAProxy ACL test that is true if these fields of the current request's route are empty or missing.
 
     Unlike a negated `has`, the test is false if HAProxy cannot evaluate it, so it fails closed.
     """
-    return f"var(txn.route) -m reg ^{'[^:]*(:|$)' * _fields_before(name)}(:|$)"
+    fields = RouteEntry._fields[: max(map(_fields_before, names)) + 1]
+    return "var(txn.route) -m reg ^" + "".join("(:|$)" if each in names else "[^:]*(:|$)" for each in fields)
 
 
 #: Lua code that defines ``FIELD``, a table of patterns. ``route:match(FIELD.rules_id)`` returns that field of a route's

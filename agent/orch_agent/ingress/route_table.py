@@ -1,4 +1,4 @@
-"""Maintains the HAProxy maps that lead a request to its backend: the maps of routes, hosts and access rules.
+"""Maintains the HAProxy maps that lead a request to its backend: those of routes, hosts, access and web rules.
 
 The maps are changed in an order that never exposes a host with access rules, either through its own route or through a
 wildcard route.
@@ -10,9 +10,9 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 
-from orch_agent.ingress import access_rules
+from orch_agent.ingress import access_rules, web_rules
 from orch_agent.ingress.desired import RouteKey
-from orch_agent.ingress.maps import ACCESS_RULES_MAP, HOSTS_MAP, ROUTES_MAP, Map
+from orch_agent.ingress.maps import ACCESS_RULES_MAP, HOSTS_MAP, ROUTES_MAP, WEB_RULES_MAP, Map, UnusedRules
 from orch_agent.ingress.route_entry import RouteEntry
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.types_pb2 import Route
@@ -32,7 +32,9 @@ class RouteTable:
         self._routes = maps[ROUTES_MAP]
         self._hosts = maps[HOSTS_MAP]
         self._access_rules = maps[ACCESS_RULES_MAP]
-        self._unused_access_rules = access_rules.UnusedAccessRules()
+        self._unused_access_rules = UnusedRules()
+        self._web_rules = maps[WEB_RULES_MAP]
+        self._unused_web_rules = UnusedRules()
         self._routes_of_host: Counter[str] = Counter()
         self._reserved_hosts: set[str] = set()
 
@@ -58,7 +60,7 @@ class RouteTable:
         return host not in service.protected_hosts or self._access_rules.exists
 
     async def set_route(self, key: RouteKey, backend: str, route: Route, service: ServiceEndpoints) -> None:
-        """Adds or changes a route so that it leads to `backend`, and applies its host's access rules."""
+        """Adds or changes a route so that it leads to `backend`, and applies its web rules and access rules."""
         entry = RouteEntry(
             backend=backend,
             service_id=key.service_id,
@@ -66,11 +68,28 @@ class RouteTable:
             prefix_to_strip=key.path if route.strip_path else "",
             has_own_certificate=str(bool(route.certificate_id)),
             hsts=f"max-age={route.hsts_s}" if route.HasField("hsts_s") else "",
+            web_rules_id=await self._add_web_rules(route, service),
         )
-        if self._entry(key) is None:
+        old = self._entry(key)
+        if old is None:
             self._routes_of_host[key.host] += 1
+        elif old.web_rules_id not in ("", entry.web_rules_id):
+            self._unused_web_rules.may_exist = True
         await self._set_entry(key, entry, service)
         await self._set_host(key.host)
+
+    async def _add_web_rules(self, route: Route, service: ServiceEndpoints) -> str:
+        """Adds a route's web rules to their map unless it has them, and returns their ID, or "" if there are none."""
+        rules = web_rules.WebRules.of(route, service.routes)
+        rules_id = rules.id
+        if rules_id and web_rules.main_key(rules_id) not in self._web_rules.entries:
+            try:
+                entries = rules.entries()
+            except ValueError as error:
+                log.warning("ingress.web_rules_invalid", host=route.host, why=str(error), then="ignoring them")
+                return ""
+            await self._web_rules.add_many(entries)
+        return rules_id
 
     async def set_access_rules(self, key: RouteKey, backend: str, service: ServiceEndpoints) -> None:
         """Updates only the access rules of an existing route. Does nothing if the route does not lead to `backend`."""
@@ -90,6 +109,8 @@ class RouteTable:
         self._routes_of_host[key.host] -= 1
         if not self._routes_of_host[key.host]:
             del self._routes_of_host[key.host]
+        if entry.web_rules_id:
+            self._unused_web_rules.may_exist = True
         if entry.rules_id:
             self._unused_access_rules.may_exist = True
             self._reserved_hosts.add(key.host)
@@ -111,11 +132,15 @@ class RouteTable:
         while self._reserved_hosts:
             await self._set_host(self._reserved_hosts.pop())
 
-    async def remove_unused_access_rules(self) -> None:
-        """Removes the access rules that no route has referred to for a short grace period from HAProxy's map."""
+    async def remove_unused_rules(self) -> None:
+        """Removes the access rules and web rules that no route has referred to for a short grace period."""
         in_use = (RouteEntry.parse(text).rules_id for text in self._routes.entries.values())
         await self._access_rules.remove_many(
             self._unused_access_rules.expired(self._access_rules.entries, in_use, time.monotonic())
+        )
+        in_use = (RouteEntry.parse(text).web_rules_id for text in self._routes.entries.values())
+        await self._web_rules.remove_many(
+            self._unused_web_rules.expired(self._web_rules.entries, in_use, time.monotonic())
         )
 
     def _entry(self, key: RouteKey) -> RouteEntry | None:

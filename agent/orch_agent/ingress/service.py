@@ -303,9 +303,10 @@ class Ingress:
         if all_lost := set().union(*lost.values()):
             # Two services may both have had a route for a moment. The service that keeps the route must get it back.
             self._changed.update(key for key, routes in self._served.items() if all_lost & {*map(route_name, routes)})
-        missing = sum(driver.missing_backends(self._routes(key), key) for key in self._changed)
-        if missing > len(driver.free):
-            driver.save(extra_backends=max(missing, len(driver.backends)))
+        by_service = (driver.missing_backends(self._routes(key), key) for key in self._changed)
+        missing: Counter[config.BackendKind] = sum(by_service, Counter())
+        if not driver.has_free(missing):
+            driver.save_more_backends(missing)
             if await self._reload(driver, "more routes"):
                 return False
         assigned = self._assigned()
@@ -325,12 +326,12 @@ class Ingress:
         # A route that moves between services is added to the new service before it is removed from the old one.
         def rank(service_id: str) -> tuple[bool, int]:
             loses_routes = bool(lost.get(service_id))
-            return loses_routes, -driver.missing_backends(changed[service_id], service_id)
+            return loses_routes, -driver.missing_backends(changed[service_id], service_id).total()
 
         has_postponed = False
         for service_id in sorted(changed, key=rank):
             routes = changed[service_id]
-            if driver.missing_backends(routes, service_id) > len(driver.free):
+            if not driver.has_free(driver.missing_backends(routes, service_id)):
                 self._changed.add(service_id)
                 has_postponed = True
                 continue
@@ -344,7 +345,7 @@ class Ingress:
                 self._served_access_rules.pop(service_id, None)
         if not has_postponed:
             await driver.routes.release_hosts()
-        await driver.routes.remove_unused_access_rules()
+        await driver.routes.remove_unused_rules()
         is_ready = bool(self._served) and not self._is_closing
         await driver.maps[SETTINGS_MAP].set_all(desired.settings(ingress or AssignedIngress(), is_ready=is_ready))
         driver.save()  # The files must be written before any address that they mention is released.

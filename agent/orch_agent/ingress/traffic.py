@@ -20,7 +20,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from orch_agent.assignments import AssignedObjects
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.hanging import HangDetector
-from orch_agent.ingress.reports import FAILED_CALLS, TIME_COUNTERS, Sample
+from orch_agent.ingress.reports import FAILED_CALLS, TIME_COUNTERS, WRONG_PASSWORDS, Sample
 from orch_agent.ingress.service import Ingress
 from orch_agent.ingress.unanswered import WaitingRequests
 from orch_model.usage import RESPONSE_BOUNDS_MS
@@ -75,8 +75,10 @@ class TrafficCounter:
         self._series: dict[tuple[RouteKey, int], _Series] = {}
         self._reported_at_s = time.monotonic()
         self._hangs = HangDetector()
-        self._waiting: dict[tuple[RouteKey, ServerKey], WaitingRequests] = {}
+        self._waiting: dict[tuple[str, RouteKey, ServerKey], WaitingRequests] = {}
         self._has_sampled = False
+        #: The wrong passwords since the last report, by service ID and host.
+        self._wrong_passwords: Counter[tuple[str, str]] = Counter()
         self._queued: set[str] = set()
         self._has_queued = asyncio.Event()
         ingress.observers.on_final = self._add_final
@@ -127,6 +129,9 @@ class TrafficCounter:
                 report.counts.append(counts)
                 series.reported_requests = series.requests
                 series.reported_errors = series.errors
+        for (service_id, host), count in self._wrong_passwords.most_common(defaults.TRAFFIC_REPORT_ITEMS):
+            report.wrong_passwords.add(service_id=service_id, host=host, requests=min(count, MAX_UINT32))
+        self._wrong_passwords.clear()
         return report
 
     async def take_counts(self) -> dict[str, list[int]]:
@@ -197,8 +202,8 @@ class TrafficCounter:
         for sample in samples:
             self._add(sample)
             if sample.server is not None:
-                waiting = before.get((sample.route, sample.server)) or WaitingRequests()
-                self._waiting[sample.route, sample.server] = waiting
+                waiting = before.get((sample.backend, sample.route, sample.server)) or WaitingRequests()
+                self._waiting[sample.backend, sample.route, sample.server] = waiting
                 series = self._series[sample.route, sample.server.spec_version]
                 series.results["abandoned"] += waiting.update(sample, now_s, is_adopted=not self._has_sampled)
                 series.waiting += waiting.count
@@ -211,7 +216,7 @@ class TrafficCounter:
         """Adds the last sample of a server or a route that is being deleted."""
         self._add(sample)
         if sample.server is not None:
-            waiting = self._waiting.pop((sample.route, sample.server), WaitingRequests())
+            waiting = self._waiting.pop((sample.backend, sample.route, sample.server), WaitingRequests())
             series = self._series[sample.route, sample.server.spec_version]
             series.results["abandoned"] += waiting.update(sample, time.monotonic())
 
@@ -235,6 +240,8 @@ class TrafficCounter:
             series.requests = sum(sums[f"hrsp_{code}"] for code in _CODES)
             series.errors += increase["hrsp_5xx"]
             series.results["connection_errors"] += _left_unconnected(increase)
+            if increase[WRONG_PASSWORDS]:
+                self._wrong_passwords[sample.route.service_id, sample.route.host] += increase[WRONG_PASSWORDS]
         else:
             # A server's status counters omit the errors that HAProxy generates on its behalf: 503 (econ), and 502 or
             # 504 (eresp). Its attempts (stot) include those that were retried (wretr) or redispatched to another server

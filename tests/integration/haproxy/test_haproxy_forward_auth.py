@@ -116,7 +116,7 @@ async def test_large_messages(harness: Harness) -> None:
     assert await http2(harness, "shop.test") == (302, b"sign in to use this site\n")
     auth.admission += "\r\nRemote-Limits: " + "x" * 8000
     assert len((await harness.ask("shop.test/", SESSION)).seen["headers"]["remote-limits"]) == 8000
-    assert (await harness.ask("shop.test/", SESSION | {"Padding": "x" * 28_000})).status == 503
+    assert (await harness.ask("shop.test/", SESSION | {"Padding": "x" * 30_000})).status == 503
 
 
 @pytest.mark.guarantee("access rules fail closed")

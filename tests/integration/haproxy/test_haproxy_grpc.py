@@ -197,8 +197,10 @@ async def test_streams_outlast_the_timeout_for_clients(harness: Harness) -> None
         async with connected(harness) as channel:
             begun, waiting = (channel.stream_stream("/test/Echo")() for _ in range(2))
             assert await exchange(begun) == b"a!"
+            await harness.assign("web", route("shop.test", protocol=ROUTE_PROTOCOL_H2C, compress=True), tasks=["a"])
+            with_compress = channel.stream_stream("/test/Echo")()
             await asyncio.sleep(3)
-            assert await exchange(begun) == await exchange(waiting) == b"a!"
+            assert await exchange(begun) == await exchange(waiting) == await exchange(with_compress) == b"a!"
 
 
 def test_silent_streams_are_a_hang_only_if_a_client_gives_up() -> None:
