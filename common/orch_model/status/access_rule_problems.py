@@ -1,4 +1,4 @@
-"""Finds the hosts that admit nobody, because the forward-auth service in their access rules cannot answer."""
+"""Finds the protected hosts whose forward-auth service cannot answer, or whose passwords are being guessed."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from orch_model.ingress.forward_auth import ForwardAuthTarget, ForwardAuthTarget
 from orch_model.ingress.syntax import route_name
 from orch_model.services.modes import is_stopped, start_command
 from orch_model.services.task_counts import count_tasks
-from orch_model.status.problem import ClusterProblem, Impact
+from orch_model.status.problem import ClusterProblem, Impact, Severity, duration
 from orch_model.status.route_problems import problem_of_service
 from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 
 #: The topic in a problem's key. It keeps the old word for forward auth, because keys are stored and sent to webhooks.
@@ -48,6 +49,24 @@ def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             snapshot, protected, host, targets.find(protected.protected_hosts[host].access_rules)
         ):
             yield problem
+
+
+def password_flood_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields a warning for each host that has recently had a flood of wrong basic auth passwords."""
+    for flood in snapshot.info.password_floods:
+        service = snapshot.services.get(flood.service_id)
+        if service is None or flood.host not in service.protected_hosts:
+            continue
+        finding = Finding(
+            f"passwords/{flood.host}",
+            f"gets a flood of wrong passwords for {flood.host}",
+            f"{flood.requests} attempts were refused in the last {duration(defaults.PASSWORD_FLOOD_WINDOW_MS)}; "
+            "someone is guessing, or a program has an old password",
+            f"Each client may try {defaults.WRONG_PASSWORDS_PER_MINUTE} a minute on each node, so use long passwords "
+            "or add allow_ips. The access log (`orch cluster update --access-log`) shows the clients' addresses.",
+            severity=Severity.WARNING,
+        )
+        yield problem_of_service(snapshot, service, finding)
 
 
 def has_foreign_forward_auth(protected: Service, host: str) -> bool:

@@ -16,7 +16,7 @@ from orch_model.nodes import disk_failure, node_problems
 from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
 from orch_model.rollback_targets import offered_rollback
 from orch_model.services.releases import is_paused_by_failure, is_successful
-from orch_model.status.access_rule_problems import access_rule_problems
+from orch_model.status.access_rule_problems import access_rule_problems, password_flood_problems
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.blocked_traffic import traffic_problems
 from orch_model.status.dependency_causes import link_to_dependencies
@@ -124,6 +124,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *services,
         *route_problems(snapshot),
         *access_rule_problems(snapshot),
+        *password_flood_problems(snapshot),
         *request_problems(snapshot, [*services, *pressures, *blocked, *nodes.values()]),
         *_deploys(snapshot, services),
         *_reconcile_errors(snapshot),

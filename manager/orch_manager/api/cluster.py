@@ -42,6 +42,7 @@ from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task, Volume, VolumeCopy
+from orch_proto.types_pb2 import WrongPasswords
 from orch_rpc import backups
 from orch_rpc.authorization import current_call
 from orch_rpc.caller_categories import is_admin
@@ -56,6 +57,7 @@ _LISTED_VOLUMES: Final = 100
 _UNCOPIED_IMAGES: Final = 20
 _TROUBLED_BACKUPS: Final = 100
 #: The most networks that do not suit their nodes, and the most nodes without WireGuard, that the status lists.
+_LISTED_FLOODS: Final = 20
 _LISTED_NETWORKS: Final = 20
 
 
@@ -95,6 +97,8 @@ class ClusterApi:
         self._peers = peers
         #: Returns the problems that prevent the automatic failover of volumes, if this manager is the leader.
         self.failover_troubles: Callable[[], Sequence[control.FailoverTrouble]] = tuple
+        #: Returns the hosts that get a flood of wrong passwords, if this manager is the leader.
+        self.password_floods: Callable[[], Sequence[WrongPasswords]] = tuple
 
     # ---- status --------------------------------------------------------------------------------------
 
@@ -279,6 +283,10 @@ class ClusterApi:
         )
         troubles = (each for each in self.failover_troubles() if is_name_visible(self._store, Volume, each.volume))
         response.failover_troubles.extend(islice(troubles, _LISTED_VOLUMES))
+        for flood in self.password_floods():
+            service = self._store.get(Service, flood.service_id)
+            if service and is_visible(self._store, service) and len(response.password_floods) < _LISTED_FLOODS:
+                response.password_floods.append(flood)
         unsuitable = unsuitable_networks(self._store, self._census.by_service())
         response.unsuitable_networks.extend(
             [each for each in unsuitable if is_visible(self._store, each.network)][:_LISTED_NETWORKS]

@@ -224,6 +224,7 @@ class Manager:
             self.store, self.registry.leases, transfers.fail_over, transfers.runner.cancel_for_failover, self._clock
         )
         cluster.failover_troubles = lambda: failovers.troubles
+        cluster.password_floods = self.registry.traffic.passwords.floods
         self.leader_services = LeaderServices(
             self.store,
             self.registry,

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from orch_manager.clock import Clock
 from orch_manager.state.cpu_usage import CpuTable
+from orch_manager.state.password_floods import PasswordFloods
 from orch_manager.state.request_counts import AnswerHistory, Tally
 from orch_manager.state.route_results import HostAndPath, ResultTable
 from orch_manager.state.routes import is_ingress
@@ -22,6 +23,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
 from orch_proto.dispatcher_pb2 import Heartbeat, RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Node, Service
+from orch_proto.types_pb2 import WrongPasswords
 from orch_support.units import MAX_INT64
 
 _WINDOW_S: Final = defaults.TRAFFIC_RATE_WINDOW_MS / 1000
@@ -66,6 +68,7 @@ class TrafficTable:
         self.has_news = False
         self.on_news: Callable[[], None] = lambda: None
         self.results = ResultTable()
+        self.passwords = PasswordFloods(clock)
         self.cpu = CpuTable(reader, clock)
         #: The autoscaler's latest explanation of each service's replica count, by service ID. `Autoscaler` replaces
         #: this mapping.
@@ -77,6 +80,7 @@ class TrafficTable:
             table.clear()
         self._waiting.clear()
         self.results.take()
+        self.passwords.clear()
 
     def drop_node(self, node_id: str) -> None:
         """Discards the traffic and CPU reports of a node whose session has ended.
@@ -118,6 +122,7 @@ class TrafficTable:
         """Adds a node's traffic report to the request counts. Reports from other than ingress nodes are ignored."""
         if not is_ingress(self._reader, node_id):
             return
+        self.passwords.record([each for each in report.wrong_passwords if self._is_protected(each)])
         routes_of = cache(lambda service_id: _routes_of(self._reader.get(Service, service_id)))
         counts = [each for each in report.counts if (each.host, each.path) in routes_of(each.service_id)]
         self.record_requests(node_id, {each.service_id for each in counts})
@@ -135,6 +140,10 @@ class TrafficTable:
         recent = [item for item in self._reports.get(node_id, ()) if item.at_s > now_s - _WINDOW_S]
         latest = _Received(now_s, TrafficReport(period_ms=report.period_ms, counts=counts))
         self._reports[node_id] = [*recent[-_REPORTS_KEPT:], latest]
+
+    def _is_protected(self, reported: WrongPasswords) -> bool:
+        service = self._reader.get(Service, reported.service_id)
+        return service is not None and reported.host in service.protected_hosts
 
     def _begins_comparison(self, service_id: str, revision: int) -> bool:
         """Returns whether these are the first request counts for a service's latest revision.

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from orch_proto import defaults
 from support.agent.access_harness import basic
 from support.cluster.playground_driver import Playground, wait_for
 from support.cluster.route_lab import Lab
@@ -45,8 +46,11 @@ def declare(playground: Playground, *allowed: str) -> None:
     """Creates or updates one service in each of `WAYS`."""
     options = {"port": 8080, "basic_auth": "route_users", "forward_auth": FORWARD_AUTH, "public_paths": "/hooks"}
     options |= {"sticky": "true", "protocol": "h2c", "hsts": "30d"}
+    options |= {"compress": "true", "rate_limit": "1000/s"}
     line = ",".join([*(f"{key}={value}" for key, value in options.items()), *(f"allow_ips={each}" for each in allowed)])
+    line += ',redirects="/old/*: /new/* 302",headers="Cache-Control: no-cache, public"'
     route = {"host": "file.example.com", "allow_ips": allowed, **options}
+    route |= {"redirects": {"/old/*": "/new/* 302"}, "headers": {"Cache-Control": "no-cache, public"}}
     services = {
         "web": {"image": "h2c:1", "deploy": {"replicas": 2}, "x-orch": {"routes": [route]}},
         "sso": {"image": "h2c:1", "x-orch": {"routes": [{"host": "sso.example.com", "port": 8081}]}},
@@ -79,6 +83,9 @@ def check_options(sites: list[Site]) -> None:
         assert site.post(headers={"Cookie": "session=good"}).status == 401
         assert site.post(headers=PASSWORD).status == 418
         assert site.post("/hooks/push").status == 200
+        assert site.post("/old/a", headers=SIGNED_IN).headers["Location"] == "/new/a"
+        headers = site.post(headers=returning).headers
+        assert (headers["Cache-Control"], headers["Vary"]) == ("no-cache, public", "Accept-Encoding")
         assert {site.post(headers=returning).body for _ in range(6)} == {first.body}
 
 
@@ -101,9 +108,16 @@ def test_each_option_works_in_a_file_a_flag_and_a_label(lab: Lab) -> None:
         for way in WAYS:
             check_options(lab.sites(f"{way}.example.com"))
         listed = playground.orch("route", "ls").stdout
-        summary = "port 8080 (allow_ips, basic_auth, forward_auth, public_paths, sticky, h2c, hsts)"
+        summary = "port 8080 (allow_ips, basic_auth, forward_auth, public_paths, sticky, h2c, hsts, redirects, "
+        summary += "headers, compress, rate_limit)"
         assert listed.count(summary) == len(WAYS)
         assert STRANGERS in playground.orch("service", "inspect", "--pretty", "label_web").stdout
+
+        site = lab.sites("file.example.com")[0]
+        statuses = {site.post(headers=basic("ann:guess")).status for _ in range(defaults.PASSWORD_FLOOD_REQUESTS)}
+        assert (statuses, site.post(headers=SIGNED_IN).status) == ({401, 429}, 200)
+        flood = "file_web gets a flood of wrong passwords for file.example.com"
+        wait_for(lambda: flood in playground.orch("status", ok=False).stdout, "the report of the flood")
 
         declare(playground, STRANGERS)
         sites = [site for way in WAYS for site in lab.sites(f"{way}.example.com")]
