@@ -9,7 +9,7 @@ cost: memory and requests per CPU-second with 200 domains. The baseline is a han
 which reaches the same task through the same port of the router. It runs with as many threads as orch's, and with one.
 A third baseline also removes and adds the same headers as a route.
 All figures include the kernel's work for the packets that HAProxy sends.
-access_rules: requests per CPU-second with each kind of access rule, compared with an open route.
+access_rules: requests per CPU-second with each kind of access rule and web rule, compared with an open route.
 """
 
 from __future__ import annotations
@@ -222,15 +222,19 @@ def access_rules(lab: Lab, rounds: int) -> None:
         "allow_ips": {"allow_ips": [str(ip_network(f"{playground.node.address}/16", strict=False))]},
         "basic_auth": {"basic_auth": "users"},
         "forward_auth": {"forward_auth": "open.example.com/verify"},
+        "redirects": {"redirects": {"/old": "/new"}},
+        "headers": {"headers": {"X-Frame-Options": "DENY"}},
+        "rate_limit": {"rate_limit": ["1000000/s"]},
     }
-    web = service(*({"host": f"{kind}.example.com", **rules} for kind, rules in kinds.items())) | placed_on(1)
+    hosts = {kind: f"{kind.replace('_', '-')}.example.com" for kind in kinds}
+    web = service(*({"host": hosts[kind], **rules} for kind, rules in kinds.items())) | placed_on(1)
     secrets = {"users": {"file": playground.file(f"{ACCOUNT}\n")}}
     playground.deploy("protected", json.dumps({"services": {"web": web}, "secrets": secrets}), limit_s=150)
     for kind in kinds:
-        lab.sites(f"{kind}.example.com")
+        lab.sites(hosts[kind])
     pids, address = [lab.haproxies(1)[-1].pid], f"{playground.node.address}:443"
     options = (f"-HAuthorization: Basic {base64.b64encode(ACCOUNT.encode()).decode()}",)
-    compare({kind: Target(pids, address, f"{kind}.example.com", options, REQUESTS // 4) for kind in kinds}, rounds)
+    compare({kind: Target(pids, address, hosts[kind], options, REQUESTS // 4) for kind in kinds}, rounds)
 
 
 def rss_bytes(pid: int) -> int:
