@@ -56,8 +56,8 @@ _RECONCILE_ERROR_WARNINGS: Final = 10
 _LISTED_VOLUMES: Final = 100
 _UNCOPIED_IMAGES: Final = 20
 _TROUBLED_BACKUPS: Final = 100
-#: The most networks that do not suit their nodes, and the most nodes without WireGuard, that the status lists.
 _LISTED_FLOODS: Final = 20
+#: The most networks that do not suit their nodes, and the most nodes without WireGuard, that the status lists.
 _LISTED_NETWORKS: Final = 20
 
 
