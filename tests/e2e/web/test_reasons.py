@@ -23,7 +23,10 @@ STACK = """\
 x-common: &common
   image: test:1
   init: true
-  deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 500ms}}
+  deploy:
+    # Docker's client would replace an order and a failure action that orch has inferred.
+    update_config: {monitor: 500ms, order: stop-first, failure_action: pause}
+    rollback_config: {monitor: 500ms}
 services:
   web:
     <<: *common

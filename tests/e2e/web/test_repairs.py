@@ -170,6 +170,8 @@ def test_the_promotion_names_failed_requests_before_the_rollout_has_failed(
 
 def test_a_lost_manager_is_repaired_from_the_web_ui_alone(cluster: Playground, sign_in: SignIn) -> None:
     """The removal says to restore first, and a volume without a backup has no button."""
+    rows(cluster).write_text("latest")  # another test may have restored an earlier backup
+    cluster.orch("backup", "run", "shop_data")
     tab = sign_in(cluster)
     cluster.power_off(3)
     expect(tab.role("button", "Restore shop_data").first).to_be_visible(timeout=120_000)
@@ -193,6 +195,6 @@ def test_a_lost_manager_is_repaired_from_the_web_ui_alone(cluster: Playground, s
     tab.confirm("Remove")
     tab.go("")
     look(tab, "lost", "shop_uploads is lost")
-    assert rows(cluster).read_text() == "saved"
+    assert rows(cluster).read_text() == "latest"
     assert "node-3" not in cluster.orch("node", "ls").stdout
     assert "remove node node-3" in audit(cluster)
