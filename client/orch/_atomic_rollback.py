@@ -10,13 +10,8 @@ from dataclasses import replace
 
 from orch._connection.connection import Connection
 from orch._convergence.atomic import POLL_S, atomic_of
-from orch._convergence.removal import (
-    NAMES_AND_PORTS_TIMEOUT_S,
-)
-from orch._deployments import (
-    Deployment,
-    latest_deployment,
-)
+from orch._convergence.removal import NAMES_AND_PORTS_TIMEOUT_S
+from orch._deployments import Deployment, latest_deployment
 from orch._objects import Objects
 from orch._services import APPLY_TIMEOUT_S, Services
 from orch_proto.control_pb2 import (
@@ -26,13 +21,8 @@ from orch_proto.control_pb2 import (
     ObjectChange,
 )
 from orch_proto.objects_pb2 import Stack
-from orch_proto.types_pb2 import (
-    OBJECT_KIND_SERVICE,
-)
-from orch_rpc.errors import (
-    FailedPrecondition,
-    NotFound,
-)
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
+from orch_rpc.errors import FailedPrecondition, NotFound
 
 #: `Stacks.diff`, which compares two releases of a stack.
 _Diff = Callable[[str, int, int], Awaitable[DiffStackResponse]]

@@ -2,8 +2,7 @@
 
 Users give a setting as a key below ``x-orch``, or as a flag of ``orch service create`` and ``update``. Docker's clients
 drop ``x-orch``, so the service label ``orch.KEY`` is equivalent to the key. The key, the flag and the label are all
-derived from the setting's row, and so are deploy plans and the reference. CONTRIBUTING.md shows how to add a
-setting.
+derived from the setting's row, and so are deploy plans and the reference. CONTRIBUTING.md shows how to add a setting.
 
 Clients and the gateway turn all three forms into the same field before they send a spec. The managers check only that
 field, so no form can bypass admission.

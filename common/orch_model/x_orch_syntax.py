@@ -1,8 +1,7 @@
 """Parsers and formatters for the values of ``x-orch`` settings, such as durations, switches and groups.
 
 A value is written in two ways: as YAML in a stack file, and on one line in a label or flag. A `Syntax` parses both, and
-formats a stored value for a deploy plan. `orch_model.x_orch_settings` assigns a syntax to each
-setting.
+formats a stored value for a deploy plan. `orch_model.x_orch_settings` assigns a syntax to each setting.
 """
 
 from __future__ import annotations

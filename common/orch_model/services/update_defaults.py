@@ -81,7 +81,7 @@ def remove_inferred(spec: ServiceSpec) -> None:
 
 
 def as_written(spec: ServiceSpec) -> ServiceSpec:
-    """Returns a spec without its inferred settings, for exports and diffs. The result is a copy if it has any."""
+    """Returns a spec without its inferred settings, for plans and diffs. The result is a copy if it has any."""
     if not spec.HasField("inferred"):
         return spec
     written = copy.deepcopy(spec)

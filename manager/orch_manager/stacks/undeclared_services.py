@@ -7,9 +7,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import ApplyStackRequest
-from orch_proto.objects_pb2 import (
-    Service,
-)
+from orch_proto.objects_pb2 import Service
 
 
 def undeclared_services(
