@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Collection, Iterator, Mapping
+from typing import Final
 
 from orch_compose.inputs import project_path
 from orch_compose.kept_settings import keep_running_settings, unaffected_services
@@ -21,7 +22,7 @@ from orch_proto.control_pb2 import GetStackSourceResponse, StackEdit
 from orch_proto.specs_pb2 import StackSource, StackSpec
 
 #: The project directory of a stack that was created in the web UI.
-_NO_DIRECTORY = "/project"
+_PLACEHOLDER_DIRECTORY: Final = "/project"
 
 
 def load_edited(
@@ -45,7 +46,7 @@ def load_edited(
     if problems:
         raise ComposeError(problems)
     before, after = _load(name, old), _load(name, new)
-    warnings = [warning for warning in after.warnings if _is_news(warning, before)]
+    warnings = [warning for warning in after.warnings if _is_new_warning(warning, before)]
     unaffected = unaffected_services(before.spec, after.spec)
     warnings += [each for each in keep_running_settings(before, after, stored.running) if each.path not in unaffected]
     warnings += _variable_warnings(name, old, after.source, variables)
@@ -69,7 +70,7 @@ def _edited_source(
     for name in removed_variables:
         new.stored_variables.pop(name, None)
     if not old.compose_files:
-        new.directory = _NO_DIRECTORY
+        new.directory = _PLACEHOLDER_DIRECTORY
         for path in files:
             new.compose_files.add(path=path)
     known = {file.path: file for file in (*new.compose_files, *new.other_files)}
@@ -116,7 +117,7 @@ def _with_advice(problem: Problem, stack: str) -> Problem:
     return problem
 
 
-def _is_news(warning: Problem, before: LoadedStack) -> bool:
+def _is_new_warning(warning: Problem, before: LoadedStack) -> bool:
     """Returns whether the change has caused a warning. The user has seen the others when deploying the stack."""
     return all((warning.path, warning.what) != (old.path, old.what) for old in before.warnings)
 

@@ -20,7 +20,7 @@ from orch_model.services.update_defaults import as_written
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_IMAGE
 
-#: The settings that also come from elsewhere than the file: from scaling, from a build, and from ``--monitor``.
+#: The settings that scaling, a build or ``--monitor`` may have changed, so that the file does not have them.
 _KEPT_FIELDS: Final = ("mode", "task.container.pull_policy", "update.monitor_ms", "rollback.monitor_ms")
 _USE_THE_COMMAND: Final = "run orch deploy in the project's directory"
 

@@ -7,7 +7,7 @@ from itertools import filterfalse
 
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services import effects
-from orch_model.services.releases import is_rollback, is_same_step, is_successful
+from orch_model.services.releases import has_same_services_and_variables, is_rollback, is_successful
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_FAILED,
     ROLLOUT_PHASE_PAUSED,
@@ -31,7 +31,7 @@ def rollback_target(current: StackRelease, earlier: Sequence[StackRelease]) -> S
     if current.phase not in UNSUCCESSFUL:
         present = without_renewals(current)
         for release in successful:
-            if not is_same_step(without_renewals(release), present):
+            if not has_same_services_and_variables(without_renewals(release), present):
                 return release
     return min(successful, key=lambda release: release.is_undone, default=None)
 

@@ -31,7 +31,7 @@ class Origin(enum.Enum):
     STORED = "stored"
     #: From the environment or the .env of whoever ran ``orch deploy``.
     LOCAL = "last deploy"
-    #: From nowhere, so the file's default applies. Or it was local, and only a secret or config used it.
+    #: The release has no value: either the file's default applied, or only a secret or config used a local value.
     UNSET = "not stored"
 
 

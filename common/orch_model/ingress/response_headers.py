@@ -12,7 +12,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][-_.A-Za-z0-9]{0,127}")
 #: Printable ASCII. In particular, a value has no line break, with which it could add another header.
 _VALUE: Final = re.compile(r"[ -~]*")
 #: The headers that describe the connection or the encoding of a message, in lower case.
-_OF_THE_PROTOCOL: Final = re.compile(
+_PROTOCOL_HEADER: Final = re.compile(
     r"connection|proxy-connection|keep-alive|upgrade|te|trailer|transfer-encoding|content-length|content-range"
     r"|sec-websocket-.*|grpc-.*"
 )
@@ -28,7 +28,7 @@ def normal_header(name: str, value: str) -> tuple[str, str]:
     """Returns an entry of `headers` in normal form. Raises ValueError if it is not valid."""
     if not _NAME.fullmatch(name):
         raise ValueError("the name of a header has up to 128 letters, digits and -_., such as X-Frame-Options")
-    if _OF_THE_PROTOCOL.fullmatch(name.lower()):
+    if _PROTOCOL_HEADER.fullmatch(name.lower()):
         raise ValueError("changing this header would break the response: remove it")
     if name.lower() in _SET_ELSEWHERE:
         raise ValueError(_SET_ELSEWHERE[name.lower()])

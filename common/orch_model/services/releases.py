@@ -169,7 +169,7 @@ def has_same_services(one: StackRelease, other: StackRelease) -> bool:
     )
 
 
-def is_same_step(one: StackRelease, other: StackRelease) -> bool:
+def has_same_services_and_variables(one: StackRelease, other: StackRelease) -> bool:
     """Returns whether a rollback sees no difference between two releases, in their services or stored variables."""
     return one.variables_release == other.variables_release and has_same_services(one, other)
 

@@ -16,7 +16,7 @@ from orch_model.rollback_targets import (
 )
 from orch_model.services import effects
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import is_same_step, is_successful
+from orch_model.services.releases import has_same_services_and_variables, is_successful
 from orch_proto.control_pb2 import StackRollback
 from orch_proto.objects_pb2 import Network, RolloutPhase, Service, Stack, StackRelease
 from orch_proto.specs_pb2 import ServiceSpec
@@ -61,7 +61,9 @@ def _choice_advice(stack: Stack, restore: Restore) -> str:
     history = f"orch stack history {stack.annotations.name}"
     present = without_renewals(stack.current)
     for release in proven_releases(stack.history, stack.current):
-        if not release.is_undone and not is_same_step(without_renewals(restore(release)), present):
+        if release.is_undone:
+            continue
+        if not has_same_services_and_variables(without_renewals(restore(release)), present):
             return f"to go further back, add `--to {release.number}`, or choose another release from `{history}`"
     return f"choose a release from `{history}`, and name it with --to"
 
@@ -104,7 +106,7 @@ def note_rollback(rollback: StackRelease, earlier: Sequence[StackRelease]) -> No
     for release in earlier:
         if release.number == rollback.restored_release:
             release.is_undone = False  # the user has asked for it
-        elif 0 < rollback.restored_release < release.number and not is_same_step(release, rollback):
+        elif 0 < rollback.restored_release < release.number and not has_same_services_and_variables(release, rollback):
             release.is_undone = True
 
 

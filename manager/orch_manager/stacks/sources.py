@@ -104,7 +104,7 @@ def unaffected_spec(reader: StoreReader, stack: Stack, service: Service) -> Serv
 
 
 def read_source(reader: StoreReader, request: GetStackSourceRequest, *, is_reader: bool) -> GetStackSourceResponse:
-    """Answers `Control.GetStackSource`. If `is_reader`, the caller may not deploy, and so gets no values."""
+    """Answers `Control.GetStackSource`. A reader gets the names of the variables, but no values."""
     response = GetStackSourceResponse(running=StackSpec(name=request.name), is_redacted=is_reader)
     stack = next(iter(reader.find(Stack, name=request.name)), None)
     if stack is None or stack.pending_delete:

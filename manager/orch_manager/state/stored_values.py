@@ -22,7 +22,7 @@ def stored_values(stack: Stack) -> set[str]:
 def may_have_stored_values(reader: StoreReader, item: StoreObject) -> bool:
     """Returns whether an object is a stack with stored variables, or a service, task or config of such a stack.
 
-    If the object's stack has been deleted, the answer is yes, because nothing says otherwise any more.
+    If the object's stack has been deleted, this returns True, because the stack may have had stored variables.
     """
     if isinstance(item, Stack):
         return item.has_stored_variables
