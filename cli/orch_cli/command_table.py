@@ -227,11 +227,11 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         },
     ),
     "env": CommandGroup(
-        "Manage the variables that are stored with a stack, and fill ${NAME} in its file",
+        "Manage a stack's stored variables, which fill ${NAME} in its file",
         {
-            "set": Subcommand("env:SET", "Store variables with a stack, and release the change"),
+            "set": Subcommand("env:SET", "Store variables with a stack, and deploy the change"),
             "ls": Subcommand("env:LS", "List the variables of a stack, without their values", aliases=("list",)),
-            "rm": Subcommand("env:RM", "Remove stored variables, and release the change", aliases=("remove", "unset")),
+            "rm": Subcommand("env:RM", "Remove stored variables, and deploy the change", aliases=("remove", "unset")),
         },
     ),
     "secret": CommandGroup(
