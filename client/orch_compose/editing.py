@@ -19,9 +19,11 @@ from orch_compose.syntax.report import Cause, ComposeError, Problem
 from orch_model.stored_variables import contains_value, variable_problems
 from orch_proto.control_pb2 import GetStackSourceResponse, StackEdit
 from orch_proto.specs_pb2 import StackSource, StackSpec
+from orch_support.text import first_few
 
 #: The project directory of a stack that was created in the web UI.
 _NO_DIRECTORY = "/project"
+_NAMED_VARIABLES = 5
 
 
 def load_edited(
@@ -49,6 +51,8 @@ def load_edited(
     unaffected = unaffected_services(before.spec, after.spec)
     warnings += [each for each in keep_running_settings(before, after, stored.running) if each.path not in unaffected]
     warnings += _variable_warnings(name, old, after.source, variables)
+    if stored.release != stored.current_release:
+        warnings += _leftover_warnings(stored, after.spec, unaffected)
     if before.builds != after.builds:
         warnings.append(Problem(None, "build", "the change builds no image", "", "to build, run orch deploy"))
     edit = StackEdit(
@@ -136,3 +140,28 @@ def _variable_warnings(stack: str, old: StackSource, new: StackSource, changed: 
         for other in sorted(new_values.keys() - {name}):
             if contains_value(new_values[other], old_values[name]):
                 yield Problem(None, other, f"it still contains the old value of {name}", "", f"set {other} too")
+        for file in new.other_files:
+            if contains_value(file.text, old_values[name]):
+                why, advice = "stored variables do not change files", "edit it in the web UI, or in your checkout"
+                yield Problem(None, file.path, f"it still contains the old value of {name}", why, advice)
+
+
+def _leftover_warnings(
+    stored: GetStackSourceResponse, spec: StackSpec, unaffected: Collection[str]
+) -> Iterator[Problem]:
+    """Yields a warning for each service that keeps environment values of a failed release.
+
+    A release can succeed for some services and fail for others. Its variables are then not stored, so setting the old
+    value again changes no definition, and does not reach the services that have the new one.
+    """
+    running = {service.annotations.name: service.task.container.env for service in stored.running.services}
+    for service in spec.services:
+        name = service.annotations.name
+        if name not in unaffected or name not in running:
+            continue
+        differing = sorted({entry.partition("=")[0] for entry in set(service.task.container.env) ^ set(running[name])})
+        if differing:
+            names = first_few(differing, _NAMED_VARIABLES)
+            what = f"it keeps another value of {names} than release {stored.release} has"
+            why = f"release {stored.current_release} has not succeeded, and this change does not affect the service"
+            yield Problem(None, name, what, why, f"to undo that release, run `orch rollback {spec.name}` first")

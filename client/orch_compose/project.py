@@ -472,11 +472,11 @@ def _read_source(
         return None
     if source == "content":
         return text.encode()
+    location = f"${text}" if source == "environment" else text
+    project.content_origins[name] = ContentOrigin(location, view.mark(source), view.where(source))
     variables = project.variables_at(view.get(source))
     if source == "environment" and text in variables and (project.inputs.is_stored(text) or not project.keeps_content):
         return variables[text].encode("utf-8", "surrogateescape")
-    location = f"${text}" if source == "environment" else text
-    project.content_origins[name] = ContentOrigin(location, view.mark(source), view.where(source))
     if project.keeps_content:
         return KEPT_DATA
     unavailable = view.warn if project.check_only else MappingView(view.node, view.path, deferred or view.report).error

@@ -178,6 +178,36 @@ async def test_a_missing_required_variable_changes_nothing(shop: Shop) -> None:
     assert (await shop.stored(), shop.environment()) == ({}, {"BANNER=Own", "MODE=good"})
 
 
+@with_shop
+async def test_a_secret_keeps_its_content_when_its_variable_is_removed(shop: Shop) -> None:
+    """Nothing restarts, and the next deploy provides the content again."""
+    await shop.set(KEY="stored")
+    await shop.deploy()
+    assert changed(await shop.set("KEY")) == {"shop": ["variables.KEY"]}
+    assert (await shop.stored(), shop.contents()) == ({}, [b"first", b"stored", b"first"])
+    await shop.deploy(KEY="local")
+    assert shop.contents() == [b"first", b"local", b"first"]
+
+
+@pytest.mark.parametrize("action", ["rollback", "pause"])
+def test_a_service_that_keeps_the_value_of_a_failed_release_is_named(tmp_path: Path, action: str) -> None:
+    """The worker has taken a value that broke the other service. Setting the old value again does not reach it."""
+
+    async def scenario(shop: Shop) -> None:
+        shop.file = shop.file.replace("[QUEUE]", "['QUEUE=${MODE}']")
+        await shop.set(MODE="good")
+        await shop.deploy()
+        await shop.set(MODE="broken")
+        (warning,) = (await shop.edited(MODE="good")).warnings
+        assert str(warning).startswith("shop_worker: it keeps another value of QUEUE than release 2 has")
+        assert "`orch rollback shop`" in warning.hint
+        await shop.roll_back()
+        assert shop.environment("worker") == {"QUEUE=good"}
+        assert not (await shop.edited(MODE="good")).warnings
+
+    play(tmp_path, scenario, action)
+
+
 @pytest.mark.parametrize("action", ["rollback", "pause"])
 @pytest.mark.parametrize("rolls_back", [False, True])
 def test_nothing_of_a_failed_release_returns(tmp_path: Path, action: str, *, rolls_back: bool) -> None:

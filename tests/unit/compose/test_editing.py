@@ -106,6 +106,15 @@ def test_a_stored_variable_takes_precedence_until_it_is_removed() -> None:
     assert "COLOUR=teal" in environment(edit(as_stored(changed), removed=["COLOUR"]))
 
 
+def test_an_env_file_that_still_has_the_old_value_is_named() -> None:
+    """Many projects use .env both for interpolation and as an env_file. Only the database gets the new password."""
+    text = WEB + "    env_file: .env\n  db: {image: db, environment: ['PASSWORD=${PASSWORD}']}"
+    stored = as_stored(load(text, files={".env": "PASSWORD=the-old-one"}))
+    (warning,) = edit(stored, PASSWORD="the-new-one").warnings
+    assert (warning.path, warning.what) == (".env", "it still contains the old value of PASSWORD")
+    assert not edit(stored, PASSWORD="the-old-one").warnings
+
+
 def test_secrets_and_configs_are_kept_unless_a_stored_variable_provides_them() -> None:
     kept = edit(project()).spec
     assert (kept.kept_secrets, kept.kept_configs) == (["shop_key", "shop_token"], ["shop_page"])
