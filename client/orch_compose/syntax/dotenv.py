@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from orch_compose.syntax.interpolation import InterpolationError, RequiredVariableError, Variables, layered, substitute
@@ -31,7 +31,11 @@ class EnvFileError(Exception):
 
 
 def parse_env_file(
-    text: str, outside: Mapping[str, str], earlier: Mapping[str, str] | None = None
+    text: str,
+    outside: Mapping[str, str],
+    earlier: Mapping[str, str] | None = None,
+    *,
+    on_unset: Callable[[int], None] | None = None,
 ) -> dict[str, str | None]:
     """Parses an env file in Compose's dialect, which supports quotes, comments and variable interpolation.
 
@@ -39,6 +43,7 @@ def parse_env_file(
         text: The file's contents.
         outside: Variables for interpolation, which take precedence over the file's own.
         earlier: Variables for interpolation from earlier files, which this file may override.
+        on_unset: Called with the number of each line that refers to an unset variable without a default.
 
     Returns:
         The values by name. A name without ``=`` maps to None, meaning that the value should come from the client's
@@ -73,10 +78,13 @@ def parse_env_file(
             continue
         value, position = _read_value(text, match.end(), line_number)
         is_literal = text.startswith("'", match.end())
+        variables = Variables(known)
         try:
-            result[name] = value if is_literal else substitute(value, Variables(known))
+            result[name] = value if is_literal else substitute(value, variables)
         except InterpolationError as error:
             raise EnvFileError(line_number, error.what, error.hint) from error
+        if variables.unset and on_unset:
+            on_unset(line_number)
         own[name] = result[name] or ""
     return result
 
