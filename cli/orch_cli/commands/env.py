@@ -17,8 +17,10 @@ from orch_cli.options.stack_files import printing_problems
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.plan import format_plan
 from orch_cli.output.waiting import Waiter
+from orch_compose.syntax.report import Cause
 from orch_model.stored_variables import VARIABLE_NAME, Variable, list_variables
 from orch_proto.control_pb2 import CHANGE_KIND_NONE, GetStackSourceResponse
+from orch_support.text import did_you_mean
 
 _VARIABLES: Final = Listing[Variable](
     columns=(
@@ -114,6 +116,8 @@ async def _change(arguments: argparse.Namespace, variables: Mapping[str, str], r
         print("\n".join(format_plan(name, plan, with_compose_differences=False)), flush=True)
         if arguments.dry_run or all(change.change == CHANGE_KIND_NONE for change in plan.changes):
             return EXIT_OK
+        if not arguments.yes:
+            await _confirm_likely_mistakes(cluster, source, stack, waiter)
         confirm = grant_question(name, waiter, arguments)
         deployment = await cluster.stacks.deploy(stack, timeout_s=waiter.left_s, confirm=confirm)
         warn(*(warning for warning in deployment.warnings if warning not in plan.warnings))
@@ -129,6 +133,27 @@ async def _change(arguments: argparse.Namespace, variables: Mapping[str, str], r
         if serving != deployment.release:
             note(f"The change is not stored: stack {name} keeps the variables of release {serving}")
         return await after_failure(cluster, deployment, arguments, status)
+
+
+async def _confirm_likely_mistakes(
+    cluster: orch.Client, source: GetStackSourceResponse, stack: orch.LoadedStack, waiter: Waiter
+) -> None:
+    """Asks before a change creates a stack whose name looks mistyped, or replaces a value with an empty string.
+
+    Raises:
+        CliError: the user has declined, or there is no terminal to ask on.
+    """
+    name = stack.spec.name
+    what = f"cannot change the variables of stack {name}"
+    if not source.release:
+        hint = did_you_mean(name, (each.annotations.name for each in await cluster.stacks.list()))
+        why = f"it does not exist yet ({hint})"
+        if hint and not waiter.ask(f"Stack {name} does not exist yet ({hint}). Create it?", what, why):
+            raise CliError("nothing was changed")
+    if any(warning.cause == Cause.UNSET_VARIABLE for warning in stack.warnings):
+        why = "the stack file would get an empty string for a variable that it still uses"
+        if not waiter.ask("Deploy with an empty value?", what, why):
+            raise CliError("nothing was changed")
 
 
 def _edited(source: GetStackSourceResponse, variables: Mapping[str, str], removed: Sequence[str]) -> orch.LoadedStack:

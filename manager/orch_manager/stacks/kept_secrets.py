@@ -64,7 +64,30 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
         else:
             amend(reader, release, secret, is_removed=False)
     list_externals(release.spec)
+    _keep_variables(reader, stack, release, _used_secret_ids(stored) - _used_secret_ids(release))
     return release
+
+
+def _used_secret_ids(release: StackRelease) -> set[str]:
+    services = release.spec.services
+    in_containers = {use.secret_id for spec in services for use in secret_references(spec.task.container)}
+    return in_containers | {use.id for spec in services for use in route_secrets(spec.endpoint.routes)}
+
+
+def _keep_variables(reader: StoreReader, stack: Stack, release: StackRelease, superseded_ids: set[str]) -> None:
+    """Leaves a stored variable as it is now if its restored value is the content of a secret that does not return.
+
+    Otherwise the next deploy would create that secret again. The leader does not parse the stack file, so it recognises
+    such a variable by its value.
+    """
+    secrets = (reader.get(Secret, secret_id) for secret_id in superseded_ids)
+    contents = {secret.spec.data for secret in secrets if secret}
+    restored, current = release.source.stored_variables, stack.current.source.stored_variables
+    for name in [name for name, value in restored.items() if value.encode() in contents]:
+        if name in current:
+            restored[name] = current[name]
+        else:
+            del restored[name]
 
 
 def _declare_secret(stack: Stack, release: StackRelease, rules: AccessRules) -> None:

@@ -94,8 +94,17 @@ def test_nothing_that_was_rolled_back_returns_with_the_next_variable(sign_in: Si
         expect(tab.role("textbox", "stall.env")).to_be_hidden()
         tab.page.locator("summary", has_text="stall.env").click()
         tab.role("textbox", "stall.env").fill("MODE=confidential")
-        tab.role("textbox", "Stack file").fill(f"{STACK}# a draft")
+        draft = STACK.replace(":-right", ":-wrong") + "# a draft"
+        tab.role("textbox", "Stack file").fill(draft)
         assert "a draft" in browser_storage(tab)
         assert "confidential" not in browser_storage(tab)
         tab.role("button", "Show the plan").click()
         expect(tab.role("dialog").get_by_role("table", name="Changes")).to_contain_text("MODE")
+
+        tab.confirm("Deploy")
+        tab.role("link", "File").click()
+        expect(tab.text("These are the files of release 4")).to_be_visible()
+        expect(tab.role("textbox", "Stack file")).to_have_value(STACK)
+        tab.role("button", "Restore my last changes").click()
+        expect(tab.role("textbox", "Stack file")).to_have_value(draft)
+        tab.role("button", "Discard changes").click()

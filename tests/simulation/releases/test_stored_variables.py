@@ -189,6 +189,33 @@ async def test_a_secret_keeps_its_content_when_its_variable_is_removed(shop: Sho
     assert shop.contents() == [b"first", b"local", b"first"]
 
 
+@with_shop
+async def test_a_rollback_that_keeps_a_secret_keeps_its_variable(shop: Shop) -> None:
+    """Otherwise the next change would bring the leaked key back. The other variables are rolled back."""
+    await shop.set(KEY="leaked")
+    await shop.deploy()
+    await shop.set(KEY="rotated", QUEUE="mail")
+    await shop.stacks.rollback("shop", keep_secrets=True)
+    await asyncio.sleep(SETTLE_S)
+    assert await shop.stored() == {"KEY": "rotated"}
+    await shop.set(BANNER="Sale")
+    await shop.deploy()
+    assert shop.contents() == [b"first", b"rotated", b"first"]
+
+
+@with_shop
+async def test_every_rollback_keeps_the_variable_with_a_routes_passwords(shop: Shop) -> None:
+    """A rollback never changes who may enter, and neither does the deploy after it."""
+    route = "    x-orch: {routes: [{host: shop.test, port: 80, basic_auth: users}]}\n    restart: always\n"
+    shop.file = shop.file.replace("    restart: always\n", route) + "  users: {environment: USERS}\n"
+    await shop.set(USERS="ann:a-leaked-password")
+    await shop.deploy()
+    await shop.set(USERS="ann:a-better-password", BANNER="Sale")
+    await shop.roll_back()
+    assert await shop.stored() == {"USERS": "ann:a-better-password"}
+    assert changed(await shop.deploy()) == {}
+
+
 @pytest.mark.parametrize("action", ["rollback", "pause"])
 def test_a_service_that_keeps_the_value_of_a_failed_release_is_named(tmp_path: Path, action: str) -> None:
     """The worker has taken a value that broke the other service. Setting the old value again does not reach it."""

@@ -18,15 +18,22 @@ const EXAMPLE = {
  * because env files hold passwords.
  */
 const drafts = signal(JSON.parse(sessionStorage.getItem("file-drafts")) ?? {});
-const draftOf = (name) => drafts.value[`${user.value?.name}/${name}`];
+const draftKey = (name) => `${user.value?.name}/${name}`;
+const draftOf = (name) => drafts.value[draftKey(name)];
 
 function setDraft(name, draft) {
-  drafts.value = { ...drafts.value, [`${user.value.name}/${name}`]: draft };
+  drafts.value = { ...drafts.value, [draftKey(name)]: draft };
   const stored = Object.entries(drafts.value)
     .filter(([, each]) => each && (Object.keys(each.texts).length || each.newName))
     .map(([key, each]) => [key, { ...each, envTexts: {} }]);
   sessionStorage.setItem("file-drafts", JSON.stringify(Object.fromEntries(stored)));
 }
+
+/**
+ * The draft that was last deployed, and the files that it started from, by `USER/STACK`. If its release fails, the
+ * editor shows those files again, and offers the draft so that the user can correct it.
+ */
+const deployedDrafts = new Map();
 
 addEventListener("beforeunload", (event) => {
   if (draftOf("") || sorted(stacks).some(({ name }) => draftOf(name))) event.preventDefault();
@@ -70,14 +77,19 @@ function Editor({ name, source }) {
     setDraft(name, isUnchanged ? null : next);
   }
   const setNewName = (typed) => setDraft(name, { ...state, newName: typed });
+  const files = JSON.stringify(source.files);
+  const deployed = deployedDrafts.get(draftKey(name));
+  const canRestore = !draft && deployed?.files === files;
+  const restore = () => setDraft(name, { ...deployed.draft, opened: source.opened });
   function onDone() {
+    if (name && draft) deployedDrafts.set(draftKey(name), { draft, files });
     setDraft(name, null);
     location.hash = link("stacks", name || newName);
   }
   function plan(event) {
     event.preventDefault();
-    const files = hasFile ? edited : { [EXAMPLE.path]: EXAMPLE.text, ...edited };
-    openAction({ action: "deploy", name: name || newName, files, opened, prune, onDone });
+    const texts = hasFile ? edited : { [EXAMPLE.path]: EXAMPLE.text, ...edited };
+    openAction({ action: "deploy", name: name || newName, files: texts, opened, prune, onDone });
   }
   return html`<form onsubmit=${plan}>
     ${!name && html`<label class="check">
@@ -91,6 +103,7 @@ function Editor({ name, source }) {
     <p class="buttons">
       <button class="main" disabled=${!isLive.value}>Show the plan</button>
       ${draft && html`<button type="button" onclick=${() => setDraft(name, null)}>Discard changes</button>`}
+      ${canRestore && html`<button type="button" onclick=${restore}>Restore my last changes</button>`}
       <span class="dim">Nothing changes until you have confirmed the plan.</span>
     </p>
   </form>`;
