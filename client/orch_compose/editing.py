@@ -52,8 +52,6 @@ def load_edited(
     unaffected = unaffected_services(before.spec, after.spec)
     warnings += [each for each in keep_running_settings(before, after, stored.running) if each.path not in unaffected]
     warnings += _variable_warnings(name, old, after.source, variables)
-    if stored.release != stored.current_release:
-        warnings += _leftover_warnings(stored, after.spec, unaffected)
     if before.builds != after.builds:
         warnings.append(Problem(None, "build", "the change builds no image", "", "to build, run orch deploy"))
     edit = StackEdit(
@@ -128,6 +126,9 @@ def _is_new_warning(warning: Problem, before: LoadedStack) -> bool:
 
 def _variable_warnings(stack: str, old: StackSource, new: StackSource, changed: Collection[str]) -> Iterator[Problem]:
     """Yields a warning for each changed variable that has less effect than the user probably expects."""
+    if pinned := sorted(old.local_variables.keys() & set(changed)):
+        what = f"deploys will now ignore their own values of {first_few(pinned, _NAMED_VARIABLES)}"
+        yield Problem(None, stack, what, "", "do not store a variable that your pipeline sets, such as an image's tag")
     old_values = {**old.local_variables, **old.stored_variables}
     new_values = {**new.local_variables, **new.stored_variables}
     for name in sorted(changed):
@@ -145,24 +146,3 @@ def _variable_warnings(stack: str, old: StackSource, new: StackSource, changed: 
             if contains_value(file.text, old_values[name]):
                 why, advice = "stored variables do not change files", "edit it in the web UI, or in your checkout"
                 yield Problem(None, file.path, f"it still contains the old value of {name}", why, advice)
-
-
-def _leftover_warnings(
-    stored: GetStackSourceResponse, spec: StackSpec, unaffected: Collection[str]
-) -> Iterator[Problem]:
-    """Yields a warning for each service that keeps environment values of a failed release.
-
-    A release can succeed for some services and fail for others. Its variables are then not stored, so setting the old
-    value again changes no definition, and does not reach the services that have the new one.
-    """
-    running = {service.annotations.name: service.task.container.env for service in stored.running.services}
-    for service in spec.services:
-        name = service.annotations.name
-        if name not in unaffected or name not in running:
-            continue
-        differing = sorted({entry.partition("=")[0] for entry in set(service.task.container.env) ^ set(running[name])})
-        if differing:
-            names = first_few(differing, _NAMED_VARIABLES)
-            what = f"it keeps another value of {names} than release {stored.release} has"
-            why = f"release {stored.current_release} has not succeeded, and this change does not affect the service"
-            yield Problem(None, name, what, why, f"to undo that release, run `orch rollback {spec.name}` first")

@@ -178,7 +178,7 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
 def _warn_about_overridden(stack: str, local: Mapping[str, str], stored: Mapping[str, str], report: Report) -> None:
     for name in sorted(stored):
         if local.get(name, stored[name]) != stored[name]:
-            advice = f"to change it, run `orch env set {stack} {name}=…`"
+            advice = f"change it with `orch env set {stack} {name}=…`, or remove it with `orch env rm {stack} {name}`"
             report.warn(None, name, "its local value is ignored", "the stack has a stored value", advice)
 
 

@@ -38,7 +38,7 @@ from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.dry_run import service_context
 from orch_manager.stacks.finished_services import note_exit_differences
 from orch_manager.stacks.images import Pin, ResolvedImages, apply_pins, pins_of
-from orch_manager.stacks.kept_secrets import older_secret_warnings
+from orch_manager.stacks.kept_secrets import kept_variable_warnings, older_secret_warnings
 from orch_manager.stacks.manual_changes import review_deploy
 from orch_manager.stacks.parts import Deployment, StackParts
 from orch_manager.stacks.pruned_services import prune_services
@@ -144,7 +144,7 @@ class DeploymentPlanner:
         self._parts.deploy()
         if self._restored is not None:
             self._result.warnings += older_secret_warnings(self._reader, self._result.stack_id, self._restored)
-            self._warn_of_kept_access_rules(self._restored)
+            self._warn_of_kept_settings(self._restored)
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
         self._result.warnings += admit_services(
             self._reader, writes, self._what, self._context(), self._parts.new_networks
@@ -251,10 +251,11 @@ class DeploymentPlanner:
         )
         self._result.warnings += warnings
 
-    def _warn_of_kept_access_rules(self, restored: StackRelease) -> None:
+    def _warn_of_kept_settings(self, restored: StackRelease) -> None:
         for release in (self._stack or Stack()).history:
             if release.number == restored.number:
                 self._result.warnings += kept_access_rule_warnings(release.spec.services, restored.spec.services)
+                self._result.warnings += kept_variable_warnings(release, restored)
 
     def _check_atomic_can_run(self) -> None:
         """Refuses an atomic deploy that would roll out a stopped service, because it could only time out."""

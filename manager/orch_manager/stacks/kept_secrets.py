@@ -105,6 +105,14 @@ def _declare_secret(stack: Stack, release: StackRelease, rules: AccessRules) -> 
             return
 
 
+def kept_variable_warnings(earlier: StackRelease, restored: StackRelease) -> list[str]:
+    """Returns a warning for each stored variable that `as_restored` has not returned to its earlier value."""
+    old, new = earlier.source.stored_variables, restored.source.stored_variables
+    advice = "if the file also uses it elsewhere, deploy again to update those places"
+    names = sorted(name for name in old if new.get(name) != old[name])
+    return [f"variable {name} is not rolled back, because it fills a secret that is kept ({advice})" for name in names]
+
+
 def older_secret_warnings(reader: StoreReader, stack_id: str, release: StackRelease) -> list[str]:
     """Returns a warning for each secret that a rollback to `release` would revert to older content."""
     swaps = [(name, secret_id, _named(reader, name).id) for name, secret_id in release.secret_ids.items()]

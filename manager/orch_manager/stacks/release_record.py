@@ -37,7 +37,7 @@ def current_stack(reader: StoreReader, request: ApplyStackRequest, what: str) ->
     """Returns the stack that a request deploys, or None if it does not exist yet.
 
     Raises:
-        FailedPrecondition: the stack is being removed.
+        FailedPrecondition: the stack is being removed, or an edit would keep the variables of a failed release.
         InvalidArgument: a variable cannot be stored.
         OutOfDate: the stack is not at the release that the request expects, or has other variables.
     """
@@ -58,7 +58,10 @@ def current_stack(reader: StoreReader, request: ApplyStackRequest, what: str) ->
         reason = f"it is at release {release}, not {request.if_release}"
         raise OutOfDate(what, reason, "review the current release and try again")
     if not request.HasField("rollback"):
-        sources.check_source(request, stack, _serving(reader, stack), what)
+        serving = _serving(reader, stack)
+        sources.check_source(request, stack, serving, what)
+        if stack is not None and request.HasField("edit"):
+            sources.check_failed_variables(reader, stack, serving, request.edit, what)
     return stack
 
 

@@ -6,6 +6,7 @@ The leader never parses a source. A client reads it, loads it with a change, and
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import pairwise
 from typing import Final
 
 from orch_manager.releases.kept_access_rules import keep_access_rules
@@ -16,6 +17,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.options import hide_passwords, may_contain_password
 from orch_manager.store.tables import StoreReader
 from orch_model.rollback_targets import UNSUCCESSFUL
+from orch_model.services.effects import is_same_task_spec
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, without_new_revision
@@ -28,11 +30,12 @@ from orch_proto.control_pb2 import (
     GetStackSourceRequest,
     GetStackSourceResponse,
     ObjectChange,
+    StackEdit,
 )
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, ROLLOUT_PHASE_IN_PROGRESS, Service, Stack, StackRelease
 from orch_proto.specs_pb2 import ServiceSpec, StackSource, StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
-from orch_rpc.errors import InvalidArgument, OutOfDate
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 from orch_support.text import first_few
 
 _NAMED_VARIABLES: Final = 5
@@ -166,6 +169,35 @@ def check_source(request: ApplyStackRequest, stack: Stack | None, serving: Stack
     elif request.source.stored_variables != serving.source.stored_variables:
         why = "the stack file was not loaded with the variables that the stack stores now"
         raise OutOfDate(what, why, "deploy again; in Python, load the file with `client.stacks.load`")
+
+
+def check_failed_variables(
+    reader: StoreReader, stack: Stack, serving: StackRelease, edit: StackEdit, what: str
+) -> None:
+    """Refuses an edit that would leave a service running with the variables of a failed release.
+
+    A release can succeed for some services and fail for others, and its variables are then not stored. If the edit
+    succeeded, a database could keep a password that its clients lack, while the stack looked healthy.
+
+    Raises:
+        FailedPrecondition: the edit does not affect such a service.
+    """
+    running = running_services(reader, stack)
+
+    def running_as_in(release: StackRelease) -> set[str]:
+        specs = {spec.annotations.name: spec for spec in release.spec.services}
+        return {name for name in specs.keys() & running.keys() if is_same_task_spec(specs[name], running[name])}
+
+    for failed, previous in pairwise([stack.current, *stack.history]):
+        variables = _changed_names(serving.source.stored_variables, failed.source.stored_variables)
+        if failed.number <= serving.number or not variables:
+            continue
+        updated = running_as_in(failed) - running_as_in(previous) - running_as_in(serving)
+        for service in sorted(updated.intersection(edit.unaffected_services)):
+            names = first_few(variables, _NAMED_VARIABLES)
+            why = f"{service} still runs with the failed release {failed.number}, which has changed {names}"
+            advice = f"undo that release with `orch rollback {name_of(stack)}`, or give {names} a new value too"
+            raise FailedPrecondition(what, why, advice)
 
 
 def variable_changes(stack_name: str, old: Mapping[str, str], new: Mapping[str, str]) -> list[ObjectChange]:

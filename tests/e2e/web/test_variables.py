@@ -42,7 +42,7 @@ def set_variables(tab: Tab, **variables: str) -> None:
     for name, value in variables.items():
         tab.role("button", f"Set {name}").click()
         tab.role("textbox", f"New value of {name}").fill(value)
-    tab.role("button", "Show the plan").click()
+    tab.page.keyboard.press("Enter")
     expect(tab.role("dialog")).to_contain_text("orch env set stall " + " ".join(f"{name}=…" for name in variables))
     expect(tab.role("dialog")).to_contain_text(f"variables.{min(variables)}")
     tab.confirm("Deploy")

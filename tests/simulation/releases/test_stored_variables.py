@@ -195,7 +195,8 @@ async def test_a_rollback_that_keeps_a_secret_keeps_its_variable(shop: Shop) -> 
     await shop.set(KEY="leaked")
     await shop.deploy()
     await shop.set(KEY="rotated", QUEUE="mail")
-    await shop.stacks.rollback("shop", keep_secrets=True)
+    rollback = await shop.stacks.rollback("shop", keep_secrets=True)
+    assert [warning.partition(",")[0] for warning in rollback.warnings] == ["variable KEY is not rolled back"]
     await asyncio.sleep(SETTLE_S)
     assert await shop.stored() == {"KEY": "rotated"}
     await shop.set(BANNER="Sale")
@@ -217,20 +218,26 @@ async def test_every_rollback_keeps_the_variable_with_a_routes_passwords(shop: S
 
 
 @pytest.mark.parametrize("action", ["rollback", "pause"])
-def test_a_service_that_keeps_the_value_of_a_failed_release_is_named(tmp_path: Path, action: str) -> None:
-    """The worker has taken a value that broke the other service. Setting the old value again does not reach it."""
+@pytest.mark.parametrize("way_out", ["rollback", "set"])
+@pytest.mark.parametrize("use", ["environment: ['QUEUE=${MODE}']", "secrets: [key]"])
+def test_no_edit_leaves_a_service_with_a_value_that_is_not_stored(
+    tmp_path: Path, action: str, way_out: str, use: str
+) -> None:
+    """The worker has taken a value that broke the other service, as a database takes a new password."""
 
     async def scenario(shop: Shop) -> None:
-        shop.file = shop.file.replace("[QUEUE]", "['QUEUE=${MODE}']")
+        shop.file = shop.file.replace("environment: [QUEUE]", use).replace("environment: KEY", "environment: MODE")
         await shop.set(MODE="good")
         await shop.deploy()
         await shop.set(MODE="broken")
-        (warning,) = (await shop.edited(MODE="good")).warnings
-        assert str(warning).startswith("shop_worker: it keeps another value of QUEUE than release 2 has")
-        assert "`orch rollback shop`" in warning.hint
-        await shop.roll_back()
-        assert shop.environment("worker") == {"QUEUE=good"}
-        assert not (await shop.edited(MODE="good")).warnings
+        for variables in ({"BANNER": "Sale"}, {"MODE": "good"}):
+            with pytest.raises(
+                orch.FailedPrecondition, match=r"shop_worker still runs with .* MODE.*orch rollback shop"
+            ):
+                await shop.stacks.plan(await shop.edited(**variables))
+        await (shop.roll_back() if way_out == "rollback" else shop.set(MODE="better"))
+        await shop.set(BANNER="Sale")
+        assert changed(await shop.deploy()) == {}
 
     play(tmp_path, scenario, action)
 

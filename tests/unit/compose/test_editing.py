@@ -110,9 +110,10 @@ def test_an_env_file_that_still_has_the_old_value_is_named() -> None:
     """Many projects use .env both for interpolation and as an env_file. Only the database gets the new password."""
     text = WEB + "    env_file: .env\n  db: {image: db, environment: ['PASSWORD=${PASSWORD}']}"
     stored = as_stored(load(text, files={".env": "PASSWORD=the-old-one"}))
-    (warning,) = edit(stored, PASSWORD="the-new-one").warnings
+    _, warning = edit(stored, PASSWORD="the-new-one").warnings
     assert (warning.path, warning.what) == (".env", "it still contains the old value of PASSWORD")
-    assert not edit(stored, PASSWORD="the-old-one").warnings
+    (warning,) = edit(stored, PASSWORD="the-old-one").warnings
+    assert warning.what == "deploys will now ignore their own values of PASSWORD"
 
 
 def test_secrets_and_configs_are_kept_unless_a_stored_variable_provides_them() -> None:

@@ -10,7 +10,7 @@ import { html, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 const ORIGINS = {
   stored: "Stored with the stack",
   local: "From the shell or .env of the last deploy",
-  unset: "Not stored: the file's default applies, or a secret keeps its content",
+  unset: "Not stored",
 };
 const NAME_PATTERN = "[A-Za-z_][A-Za-z0-9_]*";
 
@@ -32,6 +32,13 @@ function ReleaseNote({ source }) {
   </p>`;
 }
 
+/** Makes Enter submit the form, as in a one-line field, instead of adding a line break. Shift+Enter still adds one. */
+function submitOnEnter(event) {
+  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+  event.preventDefault();
+  event.target.form.querySelector("button.main").click();
+}
+
 /** The fields for one variable that is added, changed or removed. They take the focus when they appear. */
 function ChangeFields({ change, onChange, onUndo }) {
   const { kind, name, value } = change;
@@ -48,7 +55,8 @@ function ChangeFields({ change, onChange, onUndo }) {
       ? html`<span class="bad">will be removed</span>`
       : html`<textarea aria-label="New value of ${name || "the new variable"}" placeholder="New value" wrap="off"
           rows=${Math.min(value.split("\n").length, 10)} autocomplete="off" autocapitalize="off" spellcheck=${false}
-          value=${value} oninput=${(event) => onChange({ value: event.target.value })}></textarea>`}
+          value=${value} onkeydown=${submitOnEnter}
+          oninput=${(event) => onChange({ value: event.target.value })}></textarea>`}
     <button type="button" aria-label="Undo the change of ${name || "the new variable"}" onclick=${onUndo}>Undo</button>
     ${value.endsWith("\n") && html`<small class="warn">This value ends with a line break.</small>`}
   </li>`;
