@@ -12,18 +12,20 @@ import grpc
 
 from orch_agent.backups.service import BackupCalls
 from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream, Stream
-from orch_agent.client_threads import run_for_client
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
+from orch_agent.helpers.owners import Owner
+from orch_agent.helpers.process import (
+    call_helper,
+)
 from orch_agent.image_jobs.build_server import BuildServer
+from orch_agent.image_jobs.messages import LOOKUP_HELPER, CheckLogin
 from orch_agent.session.calls import call_error
 from orch_agent.session.image_streams import ImageStreams
 from orch_agent.session.log_streams import LogStreams
 from orch_agent.volumes.snapshot_calls import SnapshotCalls
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_images.registry.credentials import to_login
-from orch_images.registry.errors import RegistryDenied
-from orch_images.registry.pull import check_login
 from orch_model.access.image_scope import ImageScope
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -31,6 +33,7 @@ from orch_proto import node_pb2 as calls
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard
 from orch_support.fair_share import FairPermits
+from orch_support.helper_protocol import Done
 
 log = loggers.get("relay")
 FIRST_CALL_WAIT_S = 10.0
@@ -118,7 +121,7 @@ class RelayServer:
             case "image_load" | "image_import" | "image_commit" | "image_pull" | "image_push":
                 await self._images.run_job(call, client, scope)
             case "image_save":
-                await self._images.save(call.image_save, client)
+                await self._images.save(call.image_save, client, Owner.of_client(call.client))
             case "image_fetch":
                 await self._images.fetch(call.image_fetch, client)
             case "image_prune":
@@ -127,7 +130,7 @@ class RelayServer:
                 await _check_login(call.client, call.registry_check.login)
                 await client.send(calls.RelayOutput(result=calls.RelayResult()))
             case "image_build":
-                await self._builds.serve(call.image_build, client, scope, for_admin=not call.client)
+                await self._builds.serve(call.image_build, client, scope, call.client)
             case "volume_read" | "volume_write":
                 await self._volumes.serve(call, client)
             case "snapshot":
@@ -144,7 +147,5 @@ async def _check_login(client: str, login: calls.RegistryLogin) -> None:
     credentials = to_login(login)
     if credentials is None:
         raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
-    try:
-        await run_for_client(client, lambda: check_login(credentials))
-    except RegistryDenied as error:
-        raise RelayFailed("UNAUTHENTICATED", str(error)) from error
+    request = CheckLogin(credentials)
+    await call_helper(LOOKUP_HELPER, request, Done, name="the check of the login", owner=Owner.of_client(client))

@@ -20,7 +20,6 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
-from orch_agent.client_threads import run_for_stack
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.faults import FaultBoundary
 from orch_agent.logs.log_reader import last_output
@@ -390,7 +389,7 @@ class TaskController:
         self._pod.started()
         if (target := self._pod.target) is not None:
             directory = self._context.records.directory(self.task.id)
-            await run_for_stack(self.task, join_target, self.task, self._pod.addresses, directory, target.pid)
+            await join_target(self.task, self._pod.addresses, directory, target.pid)
             if self._pod.must_stop:
                 raise TaskFailure("cannot start: its main service is stopping", types.FAILURE_REASON_START)
         try:

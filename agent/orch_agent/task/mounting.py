@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
-from orch_agent.runtime import Runtime
+from orch_agent.errors import TaskFailure
 from orch_agent.task.images import TaskImages
 from orch_agent.task.policy import TaskPolicy
 from orch_agent.task.setup import mounts
@@ -37,14 +36,12 @@ class TaskMounter:
         snapshots: Snapshots,
         mount_points: MountPoints,
         policy: TaskPolicy,
-        runtime: Runtime,
     ) -> None:
         self._node = node
         self._images = images
         self._snapshots = snapshots
         self._mount_points = mount_points
         self._policy = policy
-        self._runtime = runtime
 
     async def mount(self, task: objects.Task, image: ImageInfo) -> dict[str, Path]:
         """Mounts the images, volumes with driver options and fixed-size writable layer that a task needs.
@@ -86,11 +83,7 @@ class TaskMounter:
             return {}
         await asyncio.to_thread(self._policy.check, task)
         layers = await asyncio.to_thread(self._images.use, image, task)
-        try:
-            cgroups = await self._runtime.helper_cgroups(self._policy.quota_group(task))
-        except (LinkRefused, LinkLost) as error:
-            raise TaskFailure(f"cannot mount volumes: {error}", types.FAILURE_REASON_MOUNT) from error
-        return await mounts.mount_volumes(task, layers, node=self._node(), points=self._mount_points, cgroups=cgroups)
+        return await mounts.mount_volumes(task, layers, node=self._node(), points=self._mount_points)
 
     async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
         """Mounts a file system of size `storage_opt.size` to contain the task's writable layer.

@@ -33,6 +33,7 @@ from orch_agent.task.setup.devices import apply_devices
 from orch_agent.task.setup.files import write_init_files
 from orch_agent.task.setup.privileges import apply_privileges
 from orch_agent.task.storage import TaskStorage
+from orch_agent.volumes.populating import FileCopier, helper_copier
 from orch_images.model import ImageInfo
 from orch_model.access.paths import path_problems
 from orch_model.images.image_mounts import image_mounts
@@ -147,7 +148,9 @@ class TaskPreparer:
             if is_standalone(task):
                 await self._storage.keep(task, image)
             mounted = await self._mounter.mount(task, image)
-            prepared_files = await run_for_stack(task, self._prepare_files, task, image, dependencies, mounted)
+            prepared_files = await run_for_stack(
+                task, self._prepare_files, task, image, dependencies, mounted, helper_copier()
+            )
             self._sockets.open(task)
             netns_path = await attaching
         except BaseException:
@@ -191,7 +194,12 @@ class TaskPreparer:
         return upper, self._images.store.lower_dirs(image), image.id
 
     def _prepare_files(
-        self, task: objects.Task, image: ImageInfo, dependencies: TaskDependencies, mounted: dict[str, Path]
+        self,
+        task: objects.Task,
+        image: ImageInfo,
+        dependencies: TaskDependencies,
+        mounted: dict[str, Path],
+        copy_files: FileCopier,
     ) -> _Files:
         sources = self._policy.check(task)
         lower = self._images.use(image, task)
@@ -213,6 +221,7 @@ class TaskPreparer:
             mounted=mounted,
             binds=sources,
             has_quota=bool(self._policy.quota_group(task)),
+            copy_files=copy_files,
         )
         upper, work = self._storage.snapshots.prepare(container_key(task), mounted.get("/"))
         if not any(Path(upper).iterdir()):

@@ -217,10 +217,24 @@ GATEWAY_CONNECTIONS: Final = _group.add(
 GATEWAY_CLIENT_CONNECTIONS: Final = _group.add(
     "gateway connections per client", 512, "count", "limit", "`docker stats` opens one per container"
 )
-CLIENT_THREADS: Final = _group.add("threads per client or stack on a node", 8, "count", "limit", "further calls wait")
-IMAGE_JOBS: Final = _group.add(
-    "image jobs on a node", 64, "count", "limit", "for administrators, only builds are refused"
+CLIENT_THREADS: Final = _group.add(
+    "threads or short-lived helpers per client or stack on a node", 8, "count", "limit", "further calls wait"
 )
+HELPER_MEMORY_BYTES: Final = _group.add(
+    "memory of the helpers of a team, or of the administrators, on a node",
+    2 << 30,
+    "bytes",
+    "limit",
+    "but at most half of the node's memory, which is also the limit for the cluster's helpers",
+)
+HELPER_STALL_MS: Final = _group.add(
+    "time that a helper may transfer data without progress",
+    3_600_000,
+    "ms",
+    "limit",
+    "a helper reports nothing while it unpacks a large image or syncs a disk",
+)
+IMAGE_JOBS: Final = _group.add("image jobs on a node", 64, "count", "limit", "administrators are not limited")
 GATEWAY_HANDSHAKES: Final = _group.add(
     "concurrent TLS handshakes", 256, "count", "limit", "each address may use an eighth"
 )

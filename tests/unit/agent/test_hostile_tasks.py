@@ -19,6 +19,7 @@ from orch_agent.logs import log_reader
 from orch_agent.session.client import SessionClient
 from orch_agent.session.image_streams import ImageStreams
 from orch_agent.task.setup.templates import FileRenderer
+from orch_agent.volumes.mount_helper import populate_directory
 from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.merged import MergedTree, Node
 from orch_images.model import ImageConfig, ImageInfo
@@ -51,7 +52,9 @@ def test_populating_a_volume_follows_no_link(tmp_path: Path, monkeypatch: pytest
             yield node
 
     monkeypatch.setattr(MergedTree, "walk", walk_and_swap)
-    VolumeStore(tmp_path / "volumes").ensure("shared", image_layers=[str(tmp_path / "layer")], image_path="/data")
+    VolumeStore(tmp_path / "volumes").ensure(
+        "shared", image_layers=[str(tmp_path / "layer")], image_path="/data", copy_files=populate_directory
+    )
     assert (host / "canary").read_text() == "host"
     assert (host / "canary").stat().st_ctime_ns == before.st_ctime_ns
     assert sorted(path.name for path in (volume / "moved").iterdir()) == ["a", "canary", "pipe"]
