@@ -28,9 +28,9 @@ class ForkServer:
 
     async def send(self, request: Fork, descriptors: Sequence[int], *, stay_s: float = IDLE_TIMEOUT_S) -> None:
         """Asks for a fork, and keeps the server for at least `stay_s`. Without descriptors, it only imports."""
-        self._idle_at_s = max(self._idle_at_s, asyncio.get_running_loop().time() + stay_s)
         while True:
             requests = self._requests or self._start()
+            self._idle_at_s = max(self._idle_at_s, asyncio.get_running_loop().time() + stay_s)
             try:
                 socket.send_fds(requests, [encode(request)], descriptors)
             except BlockingIOError:
@@ -51,6 +51,7 @@ class ForkServer:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)  # noqa: FBT003 -- positional-only parameter
         self._requests = ours
+        self._idle_at_s = 0.0
 
         def forget(server: asyncio.Task[None]) -> None:
             self._servers.discard(server)

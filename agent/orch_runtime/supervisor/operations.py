@@ -315,6 +315,10 @@ class Operations:
     def _finish_shutdown(self, request: Request, attempt: int) -> None:
         # A cgroup stays busy until its killed processes are gone, so this retries for two seconds.
         cgroups = self.supervisor.cgroups
+        try:
+            self.supervisor.pool.groups.kill_helpers()
+        except KernelError:  # A cgroup that stays busy is reported below.
+            pass
         left = [name for name in cgroups.names() if not cgroups.remove(name)]
         if left and attempt < 200:
             self.supervisor.loop.after(0.01, lambda: self._finish_shutdown(request, attempt + 1))

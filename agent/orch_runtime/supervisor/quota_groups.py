@@ -120,20 +120,30 @@ class QuotaGroups:
     def prune(self) -> None:
         """Removes the cgroups of quotas that no longer exist, unless they still contain a container.
 
-        It also removes the idle cgroups of helpers, whose teams may no longer exist.
+        It also removes the idle cgroups of teams' helpers, because the supervisor does not know which teams exist.
         """
         if self._limits is None:
             return
-        idle_since_s = time.monotonic() - _HELPERS_KEPT_S
-        for name, used_s in list(self._helpers_used_s.items()):
-            if used_s < idle_since_s and not self._cgroups.processes(name) and self._cgroups.remove(name):
-                del self._helpers_used_s[name]
         found = self._walk("")
         for name in found:
+            if self._is_idle_team(name) and self._cgroups.remove(name):
+                self._helpers_used_s.pop(name, None)
             if _is_group(name) and name not in self._limits:
                 inside = (other for other in found if other.startswith(f"{name}/"))
                 if not any(map(_is_container, inside)):
                     self._cgroups.remove(name)
+
+    def kill_helpers(self) -> None:
+        """Kills the agent's helpers, so that their cgroups can be removed when the runtime shuts down."""
+        for name in self._walk(""):
+            if os.path.basename(name).startswith(_HELPERS):
+                self._cgroups.kill(name)
+
+    def _is_idle_team(self, name: str) -> bool:
+        if not os.path.basename(name).startswith(f"{_HELPERS}-team-"):
+            return False
+        used_s = self._helpers_used_s.setdefault(name, time.monotonic())
+        return time.monotonic() > used_s + _HELPERS_KEPT_S and not self._cgroups.processes(name)
 
     def _walk(self, below: str) -> list[str]:
         found = []

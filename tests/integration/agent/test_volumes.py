@@ -92,12 +92,20 @@ def test_a_repair_deletes_nothing_that_a_task_wrote(volumes: VolumeStore, image:
     assert names(data) == ["mine"]
 
 
-@pytest.mark.parametrize("options", [{"image_path": "/data", "nocopy": True}, {"image_path": "/not-in-the-image"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {
+            "image_path": "/data",
+        },
+        {"image_path": "/not-in-the-image", "copy_files": populate_directory},
+    ],
+)
 def test_a_repair_spares_a_volume_that_a_task_had_before_the_copy(
     volumes: VolumeStore, image: str, tmp_path: Path, options: dict[str, Any]
 ) -> None:
     """A task that got the volume empty may write to it while another task's copy is under way or interrupted."""
-    data = Path(volumes.ensure("db", image_layers=[image], **options, copy_files=populate_directory).path)
+    data = Path(volumes.ensure("db", image_layers=[image], **options).path)
     (tmp_path / "volumes/db/populating").touch()
     (data / "mine").write_text("x")
     volumes.ensure("db", image_layers=[image], image_path="/data", copy_files=populate_directory)

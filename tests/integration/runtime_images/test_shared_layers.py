@@ -17,6 +17,7 @@ from orch_images.layers.size_limit import tree_bytes
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from support.images.archives import directory_entry, entry, tar
+from support.images.tree_meter import measure_trees
 
 MEBIBYTE = 1024 * 1024
 CONTAINERS = 10
@@ -68,6 +69,7 @@ def test_ten_containers_use_little_disk_space(
                 store,
                 snapshots,
                 VolumeStore(tmp_path / "volumes"),
+                measure_trees,
                 images_in_use={image.id},
                 volumes_in_use=(),
                 running={f"task-{number}" for number in range(CONTAINERS)},
