@@ -75,6 +75,8 @@ class _ErrorMapper:
                 f"{type(error).__name__}: {error}",
                 "this is a bug in orch; see the server's log for details",
             )
+        # gRPC keeps the error in a reference cycle. Its frames would keep the request and the answer in memory too.
+        error.__traceback__ = error.__context__ = error.__cause__ = None
         earlier: Any = context.trailing_metadata() or ()
         trailers = (*earlier, *error.to_trailers())
         await context.abort(grpc.StatusCode[error.code.name], error.to_details(), trailers)

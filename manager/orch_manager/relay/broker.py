@@ -25,8 +25,8 @@ from orch_support import loggers
 from orch_support.fair_share import FairPermits
 
 _log = loggers.get("relay")
-#: The frames buffered in each direction. A full queue applies backpressure.
-_QUEUE_FRAMES: Final = 16
+#: The frames buffered in each direction, in addition to what gRPC buffers. A full queue applies backpressure.
+_QUEUE_FRAMES: Final = 2
 #: The limit on concurrent relays, plus `_RELAYS_PER_NODE` for each node, because reading a service's logs takes one
 #: relay per node.
 _MAX_RELAYS: Final = 500
@@ -59,8 +59,7 @@ class Relay:
         #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
         self.kills_command = False
         self._down: asyncio.Queue[RelayDown] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
-        # Logs need almost no buffer: they come from many nodes at once, and their reader has its own queue.
-        self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(1 if call.HasField("logs") else _QUEUE_FRAMES)
+        self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
         """Sends a frame to the node, or drops it if the stream has closed."""

@@ -75,6 +75,23 @@ JOIN_CALLS: Final = _group.add(
 CALLS_PER_CERTIFICATE: Final = _group.add(
     "open calls of one worker or user", 1024, "count", "limit", "each exec or log stream counts as one call"
 )
+CALL_BYTES_PER_CERTIFICATE: Final = _group.add(
+    "memory for the requests and unsent answers of one certificate",
+    64 * MIB,
+    "bytes",
+    "limit",
+    "about 30 pages of lists, or 15 streams that nobody reads",
+)
+CALL_BYTES: Final = _group.add(
+    "memory for all requests and unsent answers", 256 * MIB, "bytes", "limit", "fits a manager with 1 GB"
+)
+CALL_BYTES_RESERVE: Final = _group.add(
+    "part of that memory that is reserved for administrators and nodes",
+    64 * MIB,
+    "bytes",
+    "limit",
+    "an administrator can always remove a user",
+)
 UPLOADS_PER_CERTIFICATE: Final = _group.add(
     "requests read at once from a worker or user", 4, "count", "limit", "further requests wait"
 )
@@ -136,6 +153,9 @@ TEAM_STOP_MS: Final = _group.add(
     "a drain or a removal has to wait this long",
 )
 QUOTA_VOLUME_COPIES: Final = _group.add("copies of volumes under a quota", 2_000, "count", "limit", "bounds the store")
+QUOTA_STORED_BYTES: Final = _group.add(
+    "objects that a team with a quota stores", 64 * MIB, "bytes", "limit", "every manager keeps them in memory"
+)
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
 AUDIT_PRIVILEGES: Final = _group.add("privileges in an audit record", 200, "count", "limit", "the rest are counted")
