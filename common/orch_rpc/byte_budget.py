@@ -124,6 +124,7 @@ class CallAccount:
         """
         loop = asyncio.get_running_loop()
         counted_bytes = 0
+        timer: asyncio.TimerHandle
 
         def check_again() -> None:
             nonlocal timer
