@@ -247,11 +247,11 @@ def test_a_commit_that_orchd_does_not_survive(docker: DockerCli, playground: Pla
     docker("exec", "files", "busybox", "dd", "if=/dev/zero", "of=/large", "bs=1M", "count=400")
     with ThreadPoolExecutor() as pool:
         pool.submit(docker, "commit", "files", ok=False)
-        helper = wait_for(lambda: programs(playground, 1, "pack_worker"), "the commit")[0].pid
-        os.kill(helper, signal.SIGSTOP)
+        helper = wait_for(lambda: programs(playground, 1, "pack_worker"), "the commit")[0]
+        helper.send(signal.SIGSTOP)
         wait_for(lambda: is_paused("files") == "true", "the pause")
         playground.kill("orchd")
-        os.kill(helper, signal.SIGKILL)
+        helper.kill()
     playground.restart_daemon()
     playground.recover()
     wait_for(lambda: is_paused("files") == "false", "the container to run again")
