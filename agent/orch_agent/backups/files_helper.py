@@ -5,15 +5,9 @@ from __future__ import annotations
 import stat
 from pathlib import Path
 
-from orch_agent.backups.messages import (
-    FinishRestore,
-    MeasureCopies,
-    Sizes,
-)
+from orch_agent.backups.messages import FinishRestore, MeasureCopies, Sizes
 from orch_agent.backups.snapshots.changes import apparent_bytes, entries_below
-from orch_agent.volumes.messages import (
-    Report,
-)
+from orch_agent.volumes.messages import Report
 from orch_agent.volumes.reading import remove_privileged_xattrs
 from orch_images import files
 from orch_support.helper_protocol import AgentChannel, HelperError, serve

@@ -10,11 +10,7 @@ import os
 from pathlib import Path
 from typing import Final, NoReturn
 
-from orch_agent.backups.messages import (
-    ERRORS_DESCRIPTOR,
-    TEMPORARY,
-    Launch,
-)
+from orch_agent.backups.messages import ERRORS_DESCRIPTOR, TEMPORARY, Launch
 from orch_agent.host_files import NETWORK_CLIENT_FILES
 from orch_kernel import KernelError, mounts, private_root, process
 from orch_support.helper_protocol import AgentChannel, serve

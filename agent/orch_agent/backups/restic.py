@@ -20,19 +20,10 @@ from msgspec.structs import replace
 
 from orch_agent.backups import failures
 from orch_agent.backups.failures import ResticFailed
-from orch_agent.backups.messages import (
-    ERRORS_DESCRIPTOR,
-    RESTIC_HELPER,
-    TEMPORARY,
-    Launch,
-)
+from orch_agent.backups.messages import ERRORS_DESCRIPTOR, RESTIC_HELPER, TEMPORARY, Launch
 from orch_agent.errors import HelperTimedOut, RelayFailed
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    Helper,
-    open_output_pipe,
-    start_helper,
-)
+from orch_agent.helpers.process import Helper, open_output_pipe, start_helper
 from orch_kernel.descriptors import memfd_create
 from orch_model.backups.targets import is_directory
 from orch_proto import defaults

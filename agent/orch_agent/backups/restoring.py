@@ -4,19 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from orch_agent.backups.messages import (
-    FILES_HELPER,
-    FinishRestore,
-)
+from orch_agent.backups.messages import FILES_HELPER, FinishRestore
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    call_helper,
-)
-from orch_agent.volumes.messages import (
-    Report,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, call_helper
+from orch_agent.volumes.messages import Report
 from orch_proto.backups_pb2 import BackupSource
 from orch_proto.node_pb2 import Progress, VolumeReport
 

@@ -7,21 +7,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.messages import (
-    COPY_HELPER,
-    PACK_HELPER,
-    CopyIn,
-    CopyOut,
-    PackChanges,
-    PackRoot,
-)
+from orch_agent.containers.messages import COPY_HELPER, PACK_HELPER, CopyIn, CopyOut, PackChanges, PackRoot
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    Helper,
-    start_helper,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, Helper, start_helper
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 

@@ -28,9 +28,7 @@ from orch_agent.containers.messages import (
 from orch_agent.containers.roots import ContainerRoot, ContainerRoots
 from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    call_helper,
-)
+from orch_agent.helpers.process import call_helper
 from orch_agent.image_jobs.jobs import append_to_archive
 from orch_agent.image_jobs.messages import Commit
 from orch_agent.task.context import TaskContext

@@ -14,18 +14,12 @@ from orch_agent.client_stream import ClientStream
 from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.exec_command import Command
 from orch_agent.containers.file_calls import FileCalls
-from orch_agent.containers.messages import (
-    PROCESSES_HELPER,
-    ListProcesses,
-    Processes,
-)
+from orch_agent.containers.messages import PROCESSES_HELPER, ListProcesses, Processes
 from orch_agent.containers.port_forward import forward_connection
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    call_helper,
-)
+from orch_agent.helpers.process import call_helper
 from orch_agent.runtime import EventSink
 from orch_agent.task.controller import TaskController
 from orch_agent.task.stopping import KILL_WAIT_S

@@ -18,13 +18,8 @@ from msgspec.structs import replace
 from orch_agent.client_stream import ClientStream
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    start_helper,
-)
-from orch_agent.image_jobs.messages import (
-    IMAGE_HELPER,
-    BuildSettings,
-)
+from orch_agent.helpers.process import start_helper
+from orch_agent.image_jobs.messages import IMAGE_HELPER, BuildSettings
 from orch_model.access import privileges
 from orch_model.access.image_scope import ImageScope
 from orch_model.builds import session as protocol

@@ -9,20 +9,8 @@ from typing import IO
 
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    Helper,
-    preload_helper,
-    start_helper,
-)
-from orch_agent.image_jobs.messages import (
-    IMAGE_HELPER,
-    ImageJob,
-    JobProgress,
-    JobResult,
-    Save,
-    Work,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, Helper, preload_helper, start_helper
+from orch_agent.image_jobs.messages import IMAGE_HELPER, ImageJob, JobProgress, JobResult, Save, Work
 from orch_builder.callbacks.messages import ImageEvent
 from orch_images.files import require_space
 from orch_model.access.image_scope import UNLIMITED, ImageScope

@@ -40,14 +40,7 @@ from orch_images.store import ImageStore
 from orch_kernel.private_root import outside
 from orch_model.builds import session as protocol
 from orch_model.builds.session import BuildSession, SessionBroken
-from orch_support.helper_protocol import (
-    ERROR_CHARACTERS_MAX,
-    STOP_GRACE_S,
-    AgentChannel,
-    Done,
-    HelperError,
-    serve,
-)
+from orch_support.helper_protocol import ERROR_CHARACTERS_MAX, STOP_GRACE_S, AgentChannel, Done, HelperError, serve
 
 _LINGER_S = 1.0
 #: How long a client may stay silent while a build waits for its files.

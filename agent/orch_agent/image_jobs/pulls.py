@@ -7,11 +7,7 @@ import asyncio
 from orch_agent.errors import HelperDied, RelayFailed
 from orch_agent.helpers.owners import CLUSTER
 from orch_agent.image_jobs.jobs import ImageWorkers
-from orch_agent.image_jobs.messages import (
-    JobProgress,
-    Pull,
-    Transferred,
-)
+from orch_agent.image_jobs.messages import JobProgress, Pull, Transferred
 from orch_agent.single_flight import SingleFlight
 from orch_images.errors import ImageError
 from orch_images.registry.credentials import to_login

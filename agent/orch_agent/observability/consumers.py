@@ -14,9 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    call_helper,
-)
+from orch_agent.helpers.process import call_helper
 from orch_agent.runtime import Runtime
 from orch_agent.task.controller import TaskController
 from orch_agent.tree_sizes.messages import SIZES_HELPER, Amounts, SampleTrees

@@ -7,9 +7,7 @@ from datetime import datetime
 
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    call_helper,
-)
+from orch_agent.helpers.process import call_helper
 from orch_agent.image_jobs.messages import LOOKUP_HELPER, Resolved, ResolveImage
 from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.platforms import platform_message, platform_messages

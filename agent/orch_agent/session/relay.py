@@ -15,9 +15,7 @@ from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream, Stream
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    call_helper,
-)
+from orch_agent.helpers.process import call_helper
 from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.messages import LOOKUP_HELPER, CheckLogin
 from orch_agent.session.calls import call_error

@@ -7,9 +7,7 @@ from pathlib import Path
 
 from orch_agent.client_threads import for_threads
 from orch_agent.helpers.owners import Owner
-from orch_agent.helpers.process import (
-    call_helper,
-)
+from orch_agent.helpers.process import call_helper
 from orch_agent.tree_sizes.messages import SIZES_HELPER, Amounts, MeasureTrees
 from orch_images.files import TreeMeter
 

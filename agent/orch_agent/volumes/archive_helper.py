@@ -14,14 +14,7 @@ from pathlib import Path
 
 from orch_agent.volumes import reading, unpacking
 from orch_agent.volumes.errors import NoSpace, VolumeError
-from orch_agent.volumes.messages import (
-    Pack,
-    Phase,
-    Proceed,
-    Processed,
-    Report,
-    Unpack,
-)
+from orch_agent.volumes.messages import Pack, Phase, Proceed, Processed, Report, Unpack
 from orch_images import files
 from orch_images.errors import ImageError
 from orch_kernel import KernelError, private_root

@@ -19,9 +19,7 @@ from weakref import WeakValueDictionary
 
 from orch_agent.errors import HelperTimedOut, RelayFailed
 from orch_agent.helpers.owners import CLUSTER, Owner
-from orch_agent.helpers.process import (
-    start_helper,
-)
+from orch_agent.helpers.process import start_helper
 from orch_agent.volumes.errors import VolumeError
 from orch_agent.volumes.messages import (
     MOUNT_HELPER,

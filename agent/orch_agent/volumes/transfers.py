@@ -17,21 +17,10 @@ from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import CLUSTER, Owner
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    Helper,
-    start_helper,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, Helper, start_helper
 from orch_agent.volumes.errors import VolumeError, VolumeInUse
 from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
-from orch_agent.volumes.messages import (
-    ARCHIVE_HELPER,
-    Pack,
-    Proceed,
-    Processed,
-    Report,
-    Unpack,
-)
+from orch_agent.volumes.messages import ARCHIVE_HELPER, Pack, Proceed, Processed, Report, Unpack
 from orch_agent.volumes.space import require_space
 from orch_agent.volumes.store import StagedData, VolumeStore
 from orch_proto import defaults

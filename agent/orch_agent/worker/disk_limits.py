@@ -9,10 +9,7 @@ from orch_agent.client_threads import stack_key
 from orch_agent.errors import RelayFailed, TaskFailure
 from orch_agent.faults import FaultBoundary
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    start_helper,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, start_helper
 from orch_agent.task.controller import TaskController
 from orch_agent.tree_sizes.messages import SIZES_HELPER, MeasureLayers, Room
 from orch_images.layers.size_watch import CHECK_INTERVAL_S, LayerWatch

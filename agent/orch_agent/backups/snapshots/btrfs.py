@@ -9,19 +9,12 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from orch_agent.backups.messages import (
-    FILES_HELPER,
-    MeasureCopies,
-    Sizes,
-)
+from orch_agent.backups.messages import FILES_HELPER, MeasureCopies, Sizes
 from orch_agent.backups.snapshots.freezing import Pause, TaskFreezer
 from orch_agent.backups.snapshots.interface import Snapshotter, VolumeSnapshot
 from orch_agent.client_threads import run_for_client, run_to_the_end
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    call_helper,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, call_helper
 from orch_agent.volumes.btrfs import subvolumes
 from orch_agent.volumes.errors import PauseTooLong, VolumeError
 from orch_agent.volumes.mount_table import mount_in

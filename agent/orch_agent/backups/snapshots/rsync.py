@@ -25,15 +25,9 @@ from orch_agent.backups.snapshots.interface import VolumeSnapshot
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    Helper,
-    start_helper,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, Helper, start_helper
 from orch_agent.volumes.errors import NoSpace, VolumeError
-from orch_agent.volumes.messages import (
-    Proceed,
-)
+from orch_agent.volumes.messages import Proceed
 from orch_agent.volumes.space import require_space
 from orch_agent.volumes.store import VolumeStore
 from orch_proto import defaults

@@ -17,15 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from orch_agent.backups.messages import (
-    PROGRAM_PATH,
-    Copied,
-    CopyProgress,
-    CopyVolumes,
-    Directories,
-    Measured,
-    Sizes,
-)
+from orch_agent.backups.messages import PROGRAM_PATH, Copied, CopyProgress, CopyVolumes, Directories, Measured, Sizes
 from orch_agent.backups.snapshots.changes import Baseline, TreeSize, apparent_bytes, memory_devices
 from orch_agent.host_files import PROGRAM_FILES
 from orch_agent.volumes.errors import NoSpace, VolumeError

@@ -7,9 +7,7 @@ from pathlib import Path
 
 from orch_agent.errors import RelayFailed, TaskFailure
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    call_helper,
-)
+from orch_agent.helpers.process import call_helper
 from orch_agent.task.setup.files import OWN_NAME_ADDRESS
 from orch_agent.task.setup.sidecar_messages import SIDECAR_HELPER, JoinTarget
 from orch_model.services.pods import sidecar_target

@@ -21,12 +21,7 @@ import zstandard
 
 from orch_agent.host_files import PROGRAM_FILES
 from orch_agent.volumes.btrfs.stream_commands import DEFAULT_ACL, commands, refused, with_default_acl_last
-from orch_agent.volumes.messages import (
-    ROOM_BYTES,
-    Granted,
-    NeedsRoom,
-    Receive,
-)
+from orch_agent.volumes.messages import ROOM_BYTES, Granted, NeedsRoom, Receive
 from orch_kernel import KernelError, private_root, process
 from orch_proto import defaults
 from orch_support.helper_protocol import AgentChannel, Done, HelperError, serve

@@ -13,24 +13,12 @@ from typing import Final, NoReturn
 from orch_agent.client_threads import run_to_the_end
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import (
-    STREAM_TIMEOUT_S,
-    Helper,
-    start_helper,
-)
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, Helper, start_helper
 from orch_agent.volumes.btrfs import subvolumes
 from orch_agent.volumes.btrfs.pool import Pool
 from orch_agent.volumes.btrfs.requirements import PROGRAM_PATH
 from orch_agent.volumes.errors import VolumeError
-from orch_agent.volumes.messages import (
-    RECEIVE_HELPER,
-    ROOM_BYTES,
-    SEND_HELPER,
-    Granted,
-    NeedsRoom,
-    Receive,
-    Send,
-)
+from orch_agent.volumes.messages import RECEIVE_HELPER, ROOM_BYTES, SEND_HELPER, Granted, NeedsRoom, Receive, Send
 from orch_proto import defaults
 from orch_proto.node_pb2 import VolumeSnapshot
 from orch_runtime.capabilities import capability_mask
