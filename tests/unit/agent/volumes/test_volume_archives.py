@@ -213,7 +213,7 @@ def test_a_file_that_cannot_fit_is_refused_before_it_is_written(tmp_path: Path) 
 def test_unlisted_directories_count_towards_the_space_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One entry can create hundreds of them, so a small archive could otherwise use up the disk's reserve."""
     checks: list[int] = []
-    monkeypatch.setattr(unpacking, "_STEP_BYTES", 100 * 4096)
+    monkeypatch.setattr(unpacking, "STEP_BYTES", 100 * 4096)
     monkeypatch.setattr(unpacking, "require_space", lambda _directory, size_bytes: checks.append(size_bytes))
     info = tarfile.TarInfo("d/" * 250 + "file")
     info.uid, info.gid = os.getuid(), os.getgid()
