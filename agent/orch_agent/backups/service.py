@@ -130,7 +130,7 @@ class BackupCalls:
         with self._archive() as archive:
             require_space(archive.fileno(), image.size_bytes)
             work = jobs.Save([image_id], leave_out=[], with_origins=True)
-            await self._workers.save(work, CLUSTER, partial(asyncio.to_thread, archive.write))
+            await self._workers.save(work, CLUSTER, lambda data: asyncio.to_thread(archive.write, data))
             return await step.repository.save_file(archive, step.begin_saving(archive.seek(0, os.SEEK_END)))
 
     def _archive(self) -> IO[bytes]:

@@ -85,7 +85,7 @@ class FileCalls:
         request = ListChanges(str(upper), lower, _added_by_node(root))
         name = "the helper that lists the changed files"
         changes: Changes = await call_helper(FILE_INFO_HELPER, request, Changes, name=name, owner=owner)
-        return [calls.FileChange(path=path, kind=kind) for path, kind in changes.files]
+        return [calls.FileChange(path=path, kind=calls.FileChange.Kind.Value(kind)) for path, kind in changes.files]
 
     async def _copy_in(self, call: calls.CopyInCall, root: ContainerRoot, client: ClientStream) -> None:
         owner = Owner(root.task.team, writes_task_files=True, container_id=root.run.task.id if root.run else "")

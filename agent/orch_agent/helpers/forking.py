@@ -66,7 +66,10 @@ class ForkServer:
     async def _run(self, ours: socket.socket, theirs: socket.socket) -> None:
         with theirs:
             process = await asyncio.create_subprocess_exec(
-                *python_module(_MODULE), stdin=theirs, stdout=asyncio.subprocess.DEVNULL, start_new_session=True
+                *python_module(_MODULE),
+                stdin=theirs.fileno(),
+                stdout=asyncio.subprocess.DEVNULL,
+                start_new_session=True,
             )
         loop = asyncio.get_running_loop()
         try:

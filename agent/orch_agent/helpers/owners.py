@@ -87,7 +87,7 @@ class Placement:
             limit = (
                 f"it counts against the memory quota of team {owner.team}, whose helpers may also use at most {size}"
             )
-            advice = "free some of the team's memory on this node, or raise the quota with orch team set"
+            advice = "free some of the team's memory on this node, or raise the quota with orch team update"
         elif owner.team:
             limit = f"the memory limit for the helpers of team {owner.team} on this node is {size}"
         else:

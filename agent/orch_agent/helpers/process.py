@@ -140,7 +140,8 @@ class Helper:
             RelayFailed: the helper has exceeded one of its limits.
             HelperDied: the helper was killed.
         """
-        await asyncio.wait([self._exit, self._timed_out], return_when=asyncio.FIRST_COMPLETED)
+        endings: list[asyncio.Future[Any]] = [self._exit, self._timed_out]
+        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
         if self._timed_out.done():
             raise self._timed_out.result()
         status = self._exit.result()

@@ -38,7 +38,7 @@ def cluster(tmp_path: Path, busybox: str) -> Iterator[Playground]:
 def test_a_full_quota_stops_the_teams_helpers_but_no_backup(cluster: Playground, tmp_path: Path) -> None:
     """The team's calls fail with an error that names the quota. Its task, its backups and other callers continue."""
     cluster.orch("backup", "target", "set", str(tmp_path / "target"))
-    cluster.orch("team", "set", "cart", "--memory=32M")
+    cluster.orch("team", "create", "cart", "--memory=32M")
     member = cluster.user("carter", "--team=cart")
     cluster.orch("deploy", "-c", cluster.file(STACK), "cart", env=member)
     (task,) = cluster.wait_running("cart_db", 1)
