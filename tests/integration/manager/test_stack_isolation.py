@@ -65,7 +65,7 @@ def test_a_team_member_cannot_read_or_enter_another_stack(tmp_path: Path) -> Non
                 assert not (await stub.List(control.ListRequest(kind=kind), metadata=OUTSIDER)).objects
             with pytest.raises(NotFound), rpc_errors():
                 await stub.Get(control.GetRequest(kind=types.OBJECT_KIND_TASK, reference=task.id), metadata=OUTSIDER)
-            with pytest.raises(NotFound), rpc_errors():
+            with pytest.raises(PermissionDenied, match="does not belong to team blog"), rpc_errors():
                 await stub.GetStackSource(control.GetStackSourceRequest(name="shop"), metadata=OUTSIDER)
             for target in ("shop_web", "web", "web.1", "shop_web.1", task.id, task.id[:-1]):
                 assert await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OWNER))
