@@ -323,7 +323,7 @@ async def start_on_unix_socket(server: grpc.aio.Server, path: Path, *, mode: int
     try:
         server.add_insecure_port(f"unix:{path}")
         await server.start()
-        _set_owner(path, mode, group)
+        set_socket_access(path, mode=mode, group=group)
     except (OSError, RuntimeError) as error:
         raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the directory and its owner") from error
 
@@ -339,7 +339,7 @@ def unix_listener(path: Path, *, mode: int = 0o660, group: str = "") -> socket.s
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(str(path))
-        _set_owner(path, mode, group)
+        set_socket_access(path, mode=mode, group=group)
         listener.listen()
     except OSError as error:
         listener.close()
@@ -356,7 +356,8 @@ def _prepare_socket_path(path: Path) -> None:
     _remove_stale_socket(path)
 
 
-def _set_owner(path: Path, mode: int, group: str) -> None:
+def set_socket_access(path: Path, *, mode: int = 0o660, group: str = "") -> None:
+    """Sets a socket's permission bits and, if the host has that group, its group."""
     path.chmod(mode)
     if not group:
         return

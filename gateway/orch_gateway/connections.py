@@ -90,6 +90,15 @@ class ConnectionTable:
     def __getitem__(self, protocol: asyncio.BaseProtocol) -> HttpConnection:
         return self._connections[protocol]
 
+    def unread_bytes(self, principal: Principal) -> int:
+        """Returns the size of the responses that are buffered because a client has not read them yet."""
+        share = share_of(principal.name)
+        return sum(
+            each.transport.get_write_buffer_size()
+            for each in self._connections.values()
+            if each.transport and share_of(each.principal.name) == share
+        )
+
     def listen(self, listener: GatewayListener, listening: socket.socket) -> None:
         """Starts accepting connections from a socket."""
         listening.settimeout(0)

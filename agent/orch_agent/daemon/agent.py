@@ -497,6 +497,11 @@ class Agent:
             cdi=self._cdi.catalogue,
         )
         description.host_findings.extend(host_findings(description.data_path_address, is_rootless=options.is_rootless))
+        accounts = [options.gateway_account]
+        if self._events.is_manager:
+            accounts.append(options.manager_account)
+        for finding in filter(None, (account.finding for account in accounts)):
+            description.host_findings.add(**finding._asdict())
         sources = source_addresses(self._managers.addresses, resolves_names=False)
         description.source_addresses.extend(each for each in sources if each != description.data_path_address)
         description.btrfs_problem = self._pool_monitor.problem

@@ -204,6 +204,12 @@ _group = SettingGroup("Gateway")
 GATEWAY_IDLE_MS: Final = _group.add(
     "gateway idle timeout", 60_000, "ms", "default", "the gateway exits after this long without connections"
 )
+GATEWAY_MEMORY_BYTES: Final = _group.add(
+    "memory of the gateway", 512 * MIB, "bytes", "limit", "orchd then kills it, and the next connection starts it again"
+)
+GATEWAY_UNREAD_BYTES: Final = _group.add(
+    "responses that a client has not read", 32 * MIB, "bytes", "limit", "beyond this, it gets no large responses"
+)
 DOCKER_TLS_PORT: Final = _group.add("TLS port of the Docker API", 2376, "count", "default", "only with --docker-tls")
 GATEWAY_TRUST_CACHE_MS: Final = _group.add(
     "gateway root certificate reload interval", 250, "ms", "default", "new users can connect right after a rotation"
@@ -228,7 +234,6 @@ GATEWAY_READ_TIMEOUT_MS: Final = _group.add(
     "time to send a handshake, a first request or a JSON body", 10_000, "ms", "limit", "protects against slow clients"
 )
 GATEWAY_EXECS: Final = _group.add("exec instances", 512, "count", "limit", "beyond this, idle instances are discarded")
-GATEWAY_EXEC_BYTES: Final = _group.add("size of an exec instance", 64 * KIB, "bytes", "limit", "32 MiB in total")
 GATEWAY_DETACHED_EXECS: Final = _group.add(
     "detached commands tracked", 32, "count", "limit", "further commands run untracked"
 )
@@ -241,9 +246,6 @@ GATEWAY_BODY_BYTES: Final = _group.add(
 GATEWAY_HEADER_BYTES: Final = _group.add(
     "size of a URL or header", 32 * KIB, "bytes", "limit", "fits the registry credentials of a build"
 )
-GATEWAY_CLIENT_BODIES: Final = _group.add(
-    "JSON bodies in transit per client", 8, "count", "limit", "further requests wait"
-)
 BUILDX_CALLS: Final = _group.add(
     "calls and sessions of buildx per client", 512, "count", "limit", "four for each image"
 )
@@ -253,9 +255,6 @@ BUILDX_CONTEXTS: Final = _group.add(
 )
 BUILDX_MESSAGE_BYTES: Final = _group.add(
     "size of a request of buildx", 128 * KIB, "bytes", "limit", "enough for build arguments and labels"
-)
-BUILDX_MEMORY_BYTES: Final = _group.add(
-    "memory for the requests and file lists of buildx per client", 128 * MIB, "bytes", "limit", "about 250,000 files"
 )
 BUILDX_EARLY_BYTES: Final = _group.add(
     "file content that buildx sends out of order", 8 * MIB, "bytes", "limit", "per build"
