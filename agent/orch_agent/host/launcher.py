@@ -13,8 +13,6 @@ from orch_kernel import KernelError, process
 
 def main(user: str, groups: str, capabilities: str, *command: str) -> None:
     """Switches to a user and its comma-separated groups, the first of which is the primary one, and runs a command."""
-    if int(user) != os.geteuid():
-        os.environ["HOME"] = "/nonexistent"
     process.drop_privileges(int(user), [int(group) for group in groups.split(",")], keep_mask=int(capabilities))
     os.execvp(command[0], command)  # noqa: S606 -- orchd chooses the command
 
