@@ -106,7 +106,7 @@ class ChildProcess:
         log.info("process.started", name=self.name, pid=process.pid)
         try:
             assert process.stdout is not None
-            if await process.stdout.read(1):
+            while await process.stdout.read(4096):
                 self._call(self._on_ready)
             return await process.wait()
         except asyncio.CancelledError:
