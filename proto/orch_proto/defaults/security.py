@@ -230,6 +230,9 @@ GATEWAY_MEMORY_BYTES: Final = _group.add(
 GATEWAY_UNREAD_BYTES: Final = _group.add(
     "responses that a client has not read", 32 * MIB, "bytes", "limit", "beyond this, it gets no large responses"
 )
+GATEWAY_STALLED_CONNECTIONS: Final = _group.add(
+    "connections with unread output per client", 64, "count", "limit", "beyond this, the newest are closed"
+)
 DOCKER_TLS_PORT: Final = _group.add("TLS port of the Docker API", 2376, "count", "default", "only with --docker-tls")
 GATEWAY_TRUST_CACHE_MS: Final = _group.add(
     "gateway root certificate reload interval", 250, "ms", "default", "new users can connect right after a rotation"
