@@ -71,7 +71,8 @@ def assert_runs_without_root(manager: Host) -> None:
         assert_unprivileged(status, int(manager.run(f"id -u orch-{part}")))
         others = "orch-gateway" if part == "manager" else "orch-manager"
         paths = f"/var/lib/orch/* /run/orch/tasks /run/orch/runtime /run/orch/network /run/orch/{others}"
-        readable = manager.run(f"runuser -u orch-{part} -- find {paths} -maxdepth 0 -readable -printf '%f\\n'").split()
+        find = f"find {paths} -maxdepth 0 -readable -printf '%f\\n'"
+        readable = manager.run(f"cd / && runuser -u orch-{part} -- {find}").split()
         assert [
             name for name in readable if part == "gateway" or not name.startswith(("manager", "certificates"))
         ] == []
