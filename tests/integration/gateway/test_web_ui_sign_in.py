@@ -277,6 +277,7 @@ def test_tls_and_a_proxy(tmp_path: Path, *, has_files: bool) -> None:
         )
         (tmp_path / "cert.pem").write_bytes(issued)
         (tmp_path / "key.pem").write_bytes(key)
+        site.listener.open("127.0.0.1")  # It copies the files at once, and otherwise only after some seconds.
         assert site.browser.url == "https://orch.example"
         browser = Browser(site.browser.http, f"https://127.0.0.1:{port}", site.browser.sockets)
         first = await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port))
