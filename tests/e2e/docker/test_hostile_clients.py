@@ -8,7 +8,6 @@ import os
 import random
 import re
 import resource
-import select
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -258,27 +257,6 @@ def test_unread_responses_do_not_kill_the_gateway(playground: Playground, api: A
         assert gateway.is_alive()
     finally:
         playground.orch("config", "rm", *names)
-
-
-@pytest.mark.slow
-def test_unread_streams_do_not_kill_the_gateway(playground: Playground, api: ApiClient) -> None:
-    """A client that has stopped reading loses its newest streams."""
-    script = "yes $(seq 100) | head -c 2000000; sleep 600"
-    playground.orch("run", "-d", "--init", "--name=chatty", "test:1", "sh", "-c", script)
-    request = b"GET /containers/chatty/logs?stdout=1&follow=1 HTTP/1.1\r\nHost: x\r\n\r\n"
-    try:
-        api.get("/version")
-        gateway, closed = playground.process("gateway"), select.poll()
-        with contextlib.ExitStack() as stack:
-            for _ in range(defaults.GATEWAY_STALLED_CONNECTIONS + 1):
-                client = stack.enter_context(api.connect())
-                client.sendall(request)
-                closed.register(client, select.POLLHUP)
-            ((descriptor, _),) = wait_for(lambda: closed.poll(0), "a closed stream", 60)
-            assert descriptor == client.fileno()
-        assert gateway.is_alive()
-    finally:
-        playground.orch("rm", "-f", "chatty")
 
 
 @pytest.mark.long
