@@ -887,6 +887,7 @@ class Replacement(_message.Message):
     RESTART_COUNT_FIELD_NUMBER: _builtins.int
     TARGET_TASK_ID_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
+    """A successor of `replaces`, as orch_model/ids.py defines it."""
     replaces: _builtins.str
     desired_state: _types_pb2.TaskState.ValueType
     """READY during the restart delay, otherwise RUNNING."""
