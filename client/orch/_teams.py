@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import shlex
 from collections.abc import Callable, Sequence
 
 from orch._connection.connection import Connection
@@ -95,7 +96,8 @@ class Teams:
             if is_new and previous is not None:
                 raise AlreadyExists(f"cannot {action}", "it already exists", f"change it with: orch team update {name}")
             if not is_new and previous is None:
-                raise NotFound(f"cannot {action}", "there is no such team", f"create it with: orch team create {name}")
+                advice = f"create it with: orch team create {shlex.quote(name)}"
+                raise NotFound(f"cannot {action}", "there is no such team", advice)
             request = SetTeamRequest(
                 team=previous or Team(name=name), previous=previous, adopt=adopt, kept=kept, force=force
             )

@@ -243,7 +243,8 @@ def _check_settings(reader: StoreReader, team: Team, old: Team, what: str) -> No
     for name in sorted(set(team.networks) - set(old.networks)):
         network = next(iter(reader.find(Network, name=name)), None)
         if network is None or network.pending_delete:
-            raise NotFound(what, f"there is no network {name}", f"create it first: orch network create {name}")
+            advice = f"create it first: orch network create {shlex.quote(name)}"
+            raise NotFound(what, f"there is no network {name}", advice)
         if network.spec.ingress:
             raise FailedPrecondition(what, f"every service without networks joins {name} already", "leave it out")
 
