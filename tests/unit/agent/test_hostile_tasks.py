@@ -123,6 +123,7 @@ def test_the_agent_holds_no_large_frame_of_a_build() -> None:
 def test_an_endless_line_is_not_held_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Chunks and tails are limited in bytes, not only in lines."""
     monkeypatch.setattr(defaults, "LOG_BATCH_BYTES", 100)
+    monkeypatch.setattr(defaults, "RELAY_CHUNK_BYTES", 100)
     monkeypatch.setattr(defaults, "LOG_TAIL_BYTES", 10_000)
     (tmp_path / "log").write_text(line("x" * 100, 1) * 400 + line("end", 2))
 
