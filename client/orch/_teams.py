@@ -43,7 +43,7 @@ class Teams:
         kept: Sequence[str] = (),
         force: bool = False,
     ) -> TeamChange:
-        """Creates a team.
+        """Creates a team. Its tasks get a user namespace by default, unless `edit` sets `userns` to False.
 
         Args:
             name: the team's name, such as ``shop``. The team's stacks are then named ``shop``, ``shop-*`` and
@@ -73,7 +73,8 @@ class Teams:
     ) -> TeamChange:
         """Updates a team's permissions and quota, by calling `edit` to modify them in place.
 
-        The arguments and errors are those of `create`, except that the team must exist, or `NotFound` is raised.
+        The arguments and errors are those of `create`, except that the team must exist, or `NotFound` is raised. A
+        change of `userns` applies only to new tasks.
         """
         return await self._save(name, edit, adopt=adopt, kept=kept, force=force, is_new=False)
 

@@ -14,7 +14,7 @@ from typing import Final
 from orch_agent.charging import charge_to
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_kernel import KernelError, mounts
-from orch_kernel.user_namespace import in_user_namespace
+from orch_kernel.overlay import mount_layers
 from orch_support.helper_protocol import AgentChannel, Done, HelperError, Message, serve
 from orch_support.state_files import sync_directory
 
@@ -141,15 +141,6 @@ def _resolve(host: str) -> str:
     return str(socket_address[0])
 
 
-def _mount_image(point: str, layers: Sequence[str]) -> None:
-    # mount(2) takes one page of options, so layers are named by descriptor. The empty mount point is the lowest
-    # layer, because an overlay without an upper directory needs at least two.
-    lower = ":".join(str(os.open(layer, os.O_PATH | os.O_DIRECTORY)) for layer in (*layers, point))
-    os.chdir("/proc/self/fd")
-    data = f"lowerdir={lower},userxattr" if in_user_namespace() else f"lowerdir={lower}"
-    mounts.mount("overlay", point, "overlay", mounts.MS_RDONLY | mounts.MS_NODEV, data)
-
-
 def _mount_layer(point: str, backing_file: str, size_bytes: int, *, is_durable: bool) -> None:
     # "discard" returns the space of deleted files to the node. The kernel frees the loop device with the last unmount.
     mount = ["mount", "-n", "-t", "ext4", "-o", "loop,discard,noinit_itable"]
@@ -206,7 +197,7 @@ def _work(request: MountRequest, _agent: AgentChannel) -> Done:
             case Mount(kind, device, options):
                 mounts.mount(device, point, kind, *kernel_arguments(kind, device, options))
             case MountImage(layers):
-                _mount_image(point, layers)
+                mount_layers(point, layers)
             case MountLayer(backing_file, size_bytes, is_durable):
                 _mount_layer(point, backing_file, size_bytes, is_durable=is_durable)
             case Populate(layers, path, cgroups):

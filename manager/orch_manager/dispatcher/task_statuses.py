@@ -74,7 +74,7 @@ def _shorten_status(task: Task) -> None:
         status.subvolumes[:] = sorted(set(status.subvolumes).intersection(local_volumes(task)))
     if status.ByteSize() <= defaults.HEALTH_OUTPUT_BYTES:
         return
-    texts = ((status, "message"), (status, "error"), (status, "notice"))
+    texts = ((status, "message"), (status, "error"), (status, "notice"), (status, "userns_problem"))
     for part, name in (*texts, (status.health, "last_output"), (status.limits, "error")):
         data = getattr(part, name).encode()
         if len(data) > defaults.HEALTH_OUTPUT_BYTES:
