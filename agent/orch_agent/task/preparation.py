@@ -153,6 +153,7 @@ class TaskPreparer:
             mounted = await self._mounter.mount(task, image)
             prepared_files = await run_for_stack(task, self._prepare_files, task, image, dependencies, mounted, mode)
             self._sockets.open(task)
+            self._sockets.give_link_to(task, 0 if mode is Userns.OFF else userns.id_shift(task).root)
             netns_path = await attaching
         except BaseException:
             attaching.cancel()

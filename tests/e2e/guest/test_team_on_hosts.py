@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from support.cluster.playground_driver import wait_for
 from support.cluster.team_database import STACK, back_up_restore_and_fail_over
 from support.docker.clients import installed_client
 from support.docs import postgres_image
 from support.guest.hosts import Host, booted
-from support.guest.installed_site import LIMIT_S, wait_for_nodes
+from support.guest.installed_site import LIMIT_S, form_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 #: A tmpfs can be idmapped only from Linux 6.3 on. The shipped directory needs idmapped layers, from Linux 5.19 on.
@@ -31,36 +30,31 @@ def install(host: Host) -> None:
 
 
 def test_it_is_backed_up_restored_and_fails_over(tmp_path: Path, busybox: str) -> None:
-    """The database starts on the worker, and the manager has its standby and its backups. No period is shortened."""
+    """The database starts on the last of three managers, and the first stores its backups. No period is shortened."""
     installed_client("postgres-17")
-    with booted(2, tmp_path, prepare=install) as (manager, worker):
+    with booted(3, tmp_path, prepare=install) as hosts:
+        manager, _, victim = hosts
 
         def orch(*arguments: str, check: bool = True) -> str:
             return manager.run(shlex.join(["orch", *arguments]), check=check)
 
         try:
-            form_cluster(manager, worker)
+            assert victim.run("stat --file-system --format %T /sys/fs/cgroup") == "cgroup2fs\n"
+            form_cluster(hosts)
+            set_backup_target(manager)
             manager.run("orch image load", stdin=postgres_image.archive(Path(busybox)))
             orch("team", "create", "shop")
             check_shipped_files_and_fallback(manager)
-            orch("volume", "create", "--node", worker.name, "shop_data")
+            orch("volume", "create", "--node", victim.name, "shop_data")
             manager.write("shop.yml", STACK.replace("STANDBY", "1m"))
             orch("deploy", "--stack", "shop", "shop.yml")
-            back_up_restore_and_fail_over(orch, worker.power_off, limit_s=2 * LIMIT_S)
+            back_up_restore_and_fail_over(orch, victim.power_off, limit_s=2 * LIMIT_S)
         finally:
             (tmp_path / "journal").write_text(manager.run("journalctl", check=False))
 
 
-def form_cluster(manager: Host, worker: Host) -> None:
-    """Starts a cluster of two hosts, whose backup target is the manager's SSH server."""
-    for host in (manager, worker):
-        assert host.run("stat --file-system --format %T /sys/fs/cgroup") == "cgroup2fs\n"
-        host.run("systemctl enable --now orchd")
-    # On these slow hosts, init and join may stop waiting before the node is up. It carries on regardless.
-    manager.run("orch cluster init", check=False)
-    token = wait_for(lambda: manager.run("orch cluster token --quiet worker", check=False), "a join token", LIMIT_S)
-    worker.run(f"orch cluster join --token {token.strip()} {manager.address}", check=False)
-    wait_for_nodes(manager, "Ready", "Ready")
+def set_backup_target(manager: Host) -> None:
+    """Makes a host's SSH server the cluster's backup target."""
     manager.run("ssh-keygen -q -t ed25519 -N '' -f key && cat key.pub >>.ssh/authorized_keys && mkdir /srv/backups")
     manager.run(f"echo {manager.address} $(cat /etc/ssh/ssh_host_ed25519_key.pub) >known_hosts")
     url = f"sftp:root@{manager.address}:/srv/backups"

@@ -23,6 +23,7 @@ SHOP = """
 services:
   web:
     build: image
+    deploy: {update_config: {monitor: 0s}}
     stop_signal: KILL
     command: httpd -f -p 80 -h /site
     storage_opt: {size: 32M}
@@ -33,7 +34,7 @@ services:
       - ./site:/site:ro
       - ./state:/state
       - ./run.sh:/run.sh:ro
-      - /var/run/docker.sock:/var/run/docker.sock
+      - /var/run/docker.sock:/tmp/docker.sock
       - {type: image, source: "test:1", target: /tools, image: {subpath: bin}}
     tmpfs: ["/scratch:uid=7,gid=8"]
     secrets: [{source: token, uid: "7", gid: "8", mode: 0400}]
@@ -42,6 +43,7 @@ services:
     post_start: [{command: touch /hooked}]
   sidecar:
     image: test:1
+    deploy: {update_config: {monitor: 0s}}
     user: "7:8"
     init: true
     network_mode: service:web
@@ -58,9 +60,11 @@ services:
   web:
     image: test:1
     stop_signal: KILL
+    command: httpd -f
     volumes: ["/proc/tty:/unmappable:ro"]
     ports: [{target: 80, published: 18473, mode: host}]
     secrets: [{source: token, uid: "7", mode: 0400}]
+    deploy: {update_config: {monitor: 0s}}
     SETTING
 secrets: {token: {file: /etc/passwd}}
 """
@@ -93,13 +97,13 @@ def test_files_have_the_same_owners_with_and_without_a_namespace(clean: Playgrou
     owned = "/seeded/file /seeded/new /anonymous/file /state/file /site/index.html /run.sh /memory /scratch"
     script = f"""
         stat -c %u:%g {owned} /run/secrets/token /settings | uniq
-        stat -c %u:%g / /hooked /etc/hosts /tools/busybox /state/copy | uniq
+        stat -c %u:%g / /hooked /etc/hosts /tools/busybox /tmp/docker.sock /state/copy | uniq
         stat -c %a /site/index.html /run.sh /run/secrets/token; /run.sh; touch /site/new || echo read-only
     """
     expected = ["7:8", "0:0", "400", "500", "400", "ran", "read-only"]
     with clean.team("nsshop"):
         member = clean.user("nsshop-ci", "--team", "nsshop")
-        deployed = clean.orch("deploy", "--stack", "nsshop", str(write_project(tmp_path)), env=member)
+        deployed = clean.orch("deploy", "--yes", "--stack", "nsshop", str(write_project(tmp_path)), env=member)
         assert "user namespace" not in deployed.stdout + deployed.stderr
         root = IdShift.for_name("nsshop").root
         assert host_root(clean, "nsshop_web") == host_root(clean, "nsshop_sidecar") == root

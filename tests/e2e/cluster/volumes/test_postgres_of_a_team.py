@@ -20,7 +20,7 @@ def test_it_is_backed_up_restored_and_fails_over(tmp_path: Path, busybox: str) -
     installed_client("postgres-17")
     (image := tmp_path / "postgres.tar").write_bytes(postgres_image.archive(Path(busybox)))
     (target := tmp_path / "target").mkdir()
-    with standby_playground(tmp_path, busybox, workers=1, **SHORT_LEASE) as cluster:
+    with standby_playground(tmp_path, busybox, managers=3, workers=0, **SHORT_LEASE) as cluster:
 
         def orch(*arguments: str, check: bool = True) -> str:
             return cluster.orch(*arguments, ok=check, limit_s=120).stdout
@@ -29,6 +29,6 @@ def test_it_is_backed_up_restored_and_fails_over(tmp_path: Path, busybox: str) -
         orch("image", "load", "--input", str(image))
         orch("backup", "target", "set", str(target))
         orch("team", "create", "shop")
-        orch("volume", "create", "--node", "node-2", "shop_data")
+        orch("volume", "create", "--node", "node-3", "shop_data")
         cluster.deploy("shop", STACK.replace("STANDBY", "2s"), limit_s=120)
-        back_up_restore_and_fail_over(orch, lambda: cluster.power_off(2), limit_s=120)
+        back_up_restore_and_fail_over(orch, lambda: cluster.power_off(3), limit_s=120)
