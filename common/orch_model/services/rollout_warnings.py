@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from shlex import join
 
-from orch_model.access.privileges import HOST_USERNS
 from orch_model.services.readiness import describe_ports
 from orch_model.services.releases import describe_figures
 from orch_model.services.revisions import belongs_to, can_roll_back
@@ -49,7 +48,7 @@ def rollout_warnings(service: Service, tasks: Sequence[Task], since_unix_ms: int
 
 def userns_advice(team: str) -> str:
     """Returns what to do about a task that could not get the user namespace that is its team's default."""
-    command = join(["orch", "team", "update", team, "--allow", HOST_USERNS])
+    command = join(["orch", "team", "update", team, "--allow", "host-userns"])
     return (
         "use Linux 6.3 or later with ext4, XFS or Btrfs; "
         f"to do without a user namespace, have an admin run `{command}`, and set `userns: false`"
