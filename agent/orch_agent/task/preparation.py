@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -152,9 +153,8 @@ class TaskPreparer:
             if is_standalone(task):
                 await self._storage.keep(task, image)
             mounted = await self._mounter.mount(task, image)
-            prepared_files = await run_for_stack(
-                task, self._prepare_files, task, image, dependencies, mounted, mode, helper_copier()
-            )
+            prepare_files = partial(self._prepare_files, mode=mode, copy_files=helper_copier())
+            prepared_files = await run_for_stack(task, prepare_files, task, image, dependencies, mounted)
             self._sockets.open(task)
             self._sockets.give_link_to(task, 0 if mode is Userns.OFF else userns.id_shift(task).root)
             netns_path = await attaching
@@ -204,6 +204,7 @@ class TaskPreparer:
         image: ImageInfo,
         dependencies: TaskDependencies,
         mounted: NodeMounts,
+        *,
         mode: Userns,
         copy_files: FileCopier,
     ) -> _Files:
