@@ -52,7 +52,7 @@ class ByteBudget:
             return _refusal(f"the manager holds too much data for {caller}", limit)
         is_privileged = not caller.share  # an administrator or a node
         limit_bytes = defaults.CALL_BYTES - (0 if is_privileged else defaults.CALL_BYTES_RESERVE)
-        # Whoever holds next to nothing has not caused the overload, and can still make one call at a time.
+        # A caller that holds almost no bytes has not caused the overload, and can still make one call at a time.
         if self._total_bytes >= limit_bytes and held_bytes > _COPIES * defaults.SMALL_REQUEST_BYTES:
             return _refusal("the manager holds too much data for its clients", f"{limit_bytes // defaults.MIB} MiB")
         return None

@@ -23,7 +23,7 @@ class Launch(Message, frozen=True):
 
     command: list[str]
     environment: dict[str, str]
-    #: The mask of those that it keeps.
+    #: The mask of the capabilities that restic keeps.
     capabilities: int
     #: The content of files, by the paths at which restic sees them.
     files: dict[str, bytes]

@@ -133,7 +133,8 @@ async def _create(action: str, request: _Request, files: ManagerFiles, address: 
 
 async def _run(action: str, files: ManagerFiles, *arguments: str, spec: bytes = b"") -> Any:
     command = python_module("orch_manager.prepare", action, "--state-dir", str(files.manager_state_dir), *arguments)
-    # A restore runs as root, because it writes the node's certificate. It starts without a directory of the manager's.
+    # A restore runs as root, because it writes the node's certificate. That is safe because the manager has no state
+    # directory yet, in which it could have left links for root to follow.
     if action != "restore":
         with suppress(OSError):  # The process reports what it cannot use.
             await asyncio.to_thread(files.hand_over)

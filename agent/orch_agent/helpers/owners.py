@@ -22,7 +22,7 @@ _SUPERVISOR_WAIT_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """Whom a helper works for: a team, the cluster, or else the administrators and the other users without a team."""
+    """Whom a helper works for: a team, the cluster, or the administrators, who include every user without a team."""
 
     team: str = ""
     #: Whether the work keeps services or their data alive. No quota limits it, so it continues when one is full.

@@ -77,7 +77,7 @@ Work = Pull | Push | Save | Load | Accept | Import | Commit
 
 
 class ImageJob(Message, frozen=True):
-    """The request that the daemon sends to an image worker for any job but a build, such as a pull or a save."""
+    """The request that the daemon sends to a helper for any image job but a build, such as a pull or a save."""
 
     #: The image store's directory.
     root: str

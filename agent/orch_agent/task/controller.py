@@ -397,7 +397,7 @@ class TaskController:
             await self._device_hooks.after_start(started.pid)
 
     async def _run_container(self) -> ContainerView:
-        """Has the runtime start the prepared container, a second time without an optional user namespace if need be."""
+        """Starts the prepared container. If it cannot get its team's default user namespace, retries without one."""
         assert self.prepared is not None
         if (target := self._pod.target) is not None:
             directory = self._context.records.directory(self.task.id)

@@ -137,7 +137,7 @@ class TaskPreparer:
 
         The call is idempotent for the same dependencies. With `files_only`, the task gets no network and its
         container's files are not locked, so the caller must ensure that no other task has the writable layer mounted.
-        With either option, the task gets no user namespace. Its files have the same owners with and without one.
+        With `files_only` or `without_userns`, the task gets no user namespace, which does not change its files' owners.
 
         Raises:
             TaskFailure: something that the task needs is missing or not valid.
