@@ -38,7 +38,7 @@ def _values(fixtures: Fixtures) -> dict[str, Sequence[Any]]:
     """Returns the values to try, by the name of a field or by MESSAGE.FIELD. Other fields are left empty."""
     task, images = fixtures.task, [NAME, *fixtures.remote_images]
     return {
-        **dict.fromkeys(("target", "targets", "service", "services", "volumes", "repository"), (NAME,)),
+        **dict.fromkeys(("target", "targets", "service", "services", "volumes"), (NAME,)),
         **dict.fromkeys(("follow", "sizes", "describe", "with_config", "stdout", "stderr", "interactive"), (True,)),
         "name": [NAME, STACK],
         "reference": images,
@@ -70,7 +70,7 @@ def _values(fixtures: Fixtures) -> dict[str, Sequence[Any]]:
         "VolumeTransfer.target": [""],
         "LogsRequest.stack": [""],
         "ApplyStackRequest.spec": [fixtures.stack_spec],
-        "CreateRequest.spec": [{"config": {"annotations": {"name": NEW_NAME}, "data": bytes(defaults.CONFIG_BYTES)}}],
+        "CreateRequest.spec": [{"config": {"annotations": {"name": NEW_NAME}, "data": bytes(1_000_000)}}],
         "UpdateRequest.spec": [{"service": fixtures.service.spec}],
         "UpdateRequest.version_index": [fixtures.service.meta.version_index],
         # These fields turn a request into another one.

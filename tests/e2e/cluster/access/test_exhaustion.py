@@ -53,6 +53,11 @@ FLOOD_STEPS, STEP_S = 8, 0.4
 SERVED_S: Final = 60
 #: The calls that users may make, but that cannot be pointed at a fixture, each with the reason.
 UNREACHED: Final = {
+    "CA/SignIn": "it needs a sign-in code",
+    "Control/CancelOperation": "it needs the ID of an operation",
+    "Control/FollowOperation": "it needs the ID of an operation",
+    "Control/PlanNodeRemoval": "it is about a node",
+    "Control/PlanUpdate": "it needs a request for a restart, with which Update would restart the container",
     "POST /configs/{id}/update": "the body would have to repeat the config",
     "POST /secrets/{id}/update": "the body would have to repeat the secret",
     "POST /images/{id:.+}/tag": "the manager admits only administrators, who make the call through gRPC",
@@ -126,7 +131,10 @@ class Trial:
             if costly:
                 await self._flood(call, costly)
         if call.is_permitted and not call.is_destructive:
-            await eventually(self._recover)
+            try:
+                await eventually(self._recover)
+            except (grpc.RpcError, OSError) as error:
+                pytest.fail("\n".join([*self.problems, f"{call.name}: its caller is not served again: {error!r}"]))
         if call.is_permitted and all(outcome.refusal for outcome in outcomes):
             self.unreached[call.name] = {outcome.refusal for outcome in outcomes}
         if any(outcome.received_bytes > defaults.SMALL_REQUEST_BYTES for outcome in outcomes):
