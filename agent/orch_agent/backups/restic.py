@@ -155,7 +155,8 @@ async def _watch(helper: Helper, command: Command, readers: list[asyncio.Task[No
         if not pending:
             return
         counts = _io_bytes(helper.pid)
-        if counts is None:
+        if counts is None:  # This kernel does not count I/O, so a stall cannot be told from slow progress.
+            helper.note_progress()
             continue
         read_bytes, written_bytes = counts
         if command.on_io is not None:

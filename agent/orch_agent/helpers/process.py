@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 
 from orch_agent.errors import HelperDied, HelperTimedOut, RelayFailed
 from orch_agent.helpers.forking import FORK_SERVER, IDLE_TIMEOUT_S
-from orch_agent.helpers.owners import HELPER_CGROUPS, Owner, Placement
+from orch_agent.helpers.owners import CLUSTER, HELPER_CGROUPS, Owner, Placement
 from orch_agent.host.processes import describe_exit
 from orch_proto import defaults
 from orch_support.helper_protocol import STOP_GRACE_S, Crashed, Done, Failure, Fork, Message, decode, encode
@@ -266,7 +266,7 @@ async def call_helper(
     for the errors.
     """
     async with AsyncExitStack() as stack:
-        if not owner.is_cluster:
+        if owner != CLUSTER:
             await stack.enter_async_context(_turns.setdefault(owner.client, asyncio.Semaphore(defaults.CLIENT_THREADS)))
         started = start_helper(
             module,

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -142,13 +142,9 @@ class ImageGarbageCollector:
     async def run(self) -> None:
         """Keeps the build cache within its limits and disk usage below the high watermark until cancelled."""
         while True:
-            try:
-                await self.trim()
-                await asyncio.sleep(CHECK_PERIOD_S)
-                await self.check()
-            except (ImageError, RelayFailed, OSError) as error:
-                log.warning("image.gc_failed", reason=str(error))
-                await asyncio.sleep(CHECK_PERIOD_S)
+            await _log_failure(self.trim())
+            await asyncio.sleep(CHECK_PERIOD_S)
+            await _log_failure(self.check())
 
     async def trim(self) -> None:
         """Trims the build cache to its limits and removes the leftovers of killed jobs."""
@@ -334,3 +330,11 @@ def _image_names(image: ImageInfo) -> dispatcher.ImageNames:
     return dispatcher.ImageNames(
         id=image.id, digests=sorted(digests), names=[name for name in image.references if "@" not in name]
     )
+
+
+async def _log_failure(step: Awaitable[object]) -> None:
+    """Runs one step of the periodic clean-up, whose failure must not keep the other step from freeing space."""
+    try:
+        await step
+    except (ImageError, RelayFailed, OSError) as error:
+        log.warning("image.gc_failed", reason=str(error))

@@ -90,7 +90,9 @@ class NodeCallHandler:
             case "image_transfers":
                 result.image_transfers.CopyFrom(self.images.transfers())
             case "image_resolve":
-                result.image_resolve.CopyFrom(await resolve_in_registry(call.image_resolve, owner))
+                # A full quota must not block the deploy that would make room.
+                for_deploy = Owner(is_cluster=True, client=call.client)
+                result.image_resolve.CopyFrom(await resolve_in_registry(call.image_resolve, for_deploy))
             case "routes_served":
                 result.routes_served = self.ingress.serves(call.routes_served)
             case "ports_try":
