@@ -81,7 +81,7 @@ class Placement:
         size = format_size_bytes(owner.memory_bytes)
         advice = "try again with less data, or when other calls have ended"
         if owner.writes_task_files:
-            limit = f"it may use {size}, and files in a tmpfs count against the task's memory limit and its quota"
+            limit = "it counts against the task's memory limit and its team's quota, and so do files in a tmpfs"
             advice = "copy less, or raise them"
         elif self.is_in_quota:
             limit = (

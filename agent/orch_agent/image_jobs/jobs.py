@@ -19,6 +19,8 @@ from orch_proto import defaults
 
 MAX_ARCHIVE_BYTES = 64 << 30
 
+_NAME = "the helper that transfers images and shipped files"
+
 
 class ImageWorkers:
     """Runs each job on the node's image store in a helper process of its own. Builds are run by `BuildServer`.
@@ -69,7 +71,7 @@ class ImageWorkers:
         self, work: Work, owner: Owner, archive: str = "", scope: ImageScope = UNLIMITED
     ) -> AbstractAsyncContextManager[Helper]:
         job = ImageJob(str(self._root), work, archive, scope, self._daemon_dirs)
-        return start_helper(IMAGE_HELPER, job, name="the image job", owner=owner, timeout_s=STREAM_TIMEOUT_S)
+        return start_helper(IMAGE_HELPER, job, name=_NAME, owner=owner, timeout_s=STREAM_TIMEOUT_S)
 
     async def _result(self, helper: Helper, on_progress: Callable[[JobProgress], Awaitable[None]] | None) -> JobResult:
         while True:

@@ -28,7 +28,7 @@ def host_id(ids: IdRange, inside: int) -> int:
         SetupFailed: The ID is not mapped.
     """
     if not 0 <= inside < ids["size"]:
-        advice = f"use user and group ids below {ids['size']}, or set `userns: false`"
+        advice = f"use user and group ids below {ids['size']}, or set `userns: false` (privilege host-userns)"
         raise SetupFailed(f"id {inside} is outside the user namespace; {advice}")
     return ids["first"] + inside
 

@@ -22,7 +22,7 @@ from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
 
 #: The kinds of object that count towards the bytes that a team stores.
 _STORED_KINDS: Final = (Stack, Service, Network, Secret, Config, Volume)
-_SET_A_LIMIT: Final = "set deploy.resources.limits.memory (or --limit-memory)"
+_SET_A_LIMIT: Final = "set deploy.resources.limits.memory (--limit-memory for a service, --memory for a container)"
 
 
 def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str) -> None:

@@ -163,3 +163,14 @@ def test_granted_privileges_keep_working(clean: Playground) -> None:
         shell(clean, "nsgrant_router", "ip address add 192.0.2.1/32 dev lo")
         assert shell(clean, "nsgrant_reader", "head -c3 /dev/own | wc -c") == ["3"]
         assert host_root(clean, "nsgrant_reader") != 0
+
+
+def test_a_directory_whose_owner_the_namespace_lacks_draws_a_warning(clean: Playground, tmp_path: Path) -> None:
+    """Accounts from LDAP have IDs above 65535. A stack without a user namespace can use their files."""
+    (tmp_path / "data").mkdir()
+    os.chown(tmp_path / "data", 1_234_567, 0)
+    (stack := tmp_path / "stack.yml").write_text("services: {web: {image: 'test:1', volumes: ['./data:/data']}}")
+    warning = "the tasks may be unable to use ./data"
+    with clean.team("nsldap"):
+        assert warning in clean.orch("plan", "--stack", "nsldap", str(stack), ok=False).stderr
+        assert warning not in clean.orch("plan", "--stack", "other", str(stack), ok=False).stderr

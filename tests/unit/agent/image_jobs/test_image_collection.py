@@ -218,6 +218,6 @@ def test_images_are_collected_although_the_build_cache_cannot_be_trimmed(
 
     monkeypatch.setattr(gc, "CHECK_PERIOD_S", 0.01)
     monkeypatch.setattr(harness.collection, "trim", trim)
-    harness.add("unused:1", "a", used_s=0)
+    harness.add("unused:1", "a", used_s=2 * MIN_AGE_S)
     harness.other_bytes = 900
     asyncio.run(scenario())
