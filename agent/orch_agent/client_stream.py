@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol
+from collections.abc import Coroutine
+from typing import Any, Protocol
 
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
@@ -47,6 +48,24 @@ class ClientStream:
         """
         await self._stream.done_writing()
         await asyncio.wait({listening}, timeout=FLUSH_TIMEOUT_S)
+
+    async def _until_disconnected(self) -> None:
+        """Discards the client's input until the client disconnects."""
+        while await self.next_input() is not None:
+            pass
+
+    async def run_while_connected(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs `work`, which must not read input, and then ends the stream. Cancels it if the client disconnects."""
+        listening, working = asyncio.create_task(self._until_disconnected()), asyncio.create_task(work)
+        try:
+            await asyncio.wait({listening, working}, return_when=asyncio.FIRST_COMPLETED)
+            if working.done():
+                working.result()
+                await self.finish(listening)
+        finally:
+            listening.cancel()
+            working.cancel()
+            await asyncio.gather(listening, working, return_exceptions=True)
 
     async def next_input(self) -> calls.RelayInput | None:
         """Returns the next input frame, or None if the client has disconnected."""

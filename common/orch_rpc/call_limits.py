@@ -35,6 +35,8 @@ _REFUSAL_DELAY_S: Final = 0.5
 #: What a relay call costs under the rate limit, where other calls cost 1. It is low because workers open a relay for
 #: every exec, copy and log request.
 _RELAY_COST: Final = 0.02
+#: What backs up behind a stalled stream: gRPC's flow-control window, and the frames in the queues of a relay.
+_BACKLOG_BYTES: Final = 2 * WINDOW_BYTES
 #: The start of the error messages. It is generic, because the limits apply before the request is parsed.
 _REFUSED: Final = "cannot accept the request"
 
@@ -126,7 +128,7 @@ class _CountedCall:
         request = self.accept(data)
         # The first request only starts the work, which may take a while. Later ones carry data, with more behind them.
         if self._has_read:
-            self._request.enter_context(self.account.counting_if_stalled(WINDOW_BYTES))
+            self._request.enter_context(self.account.counting_if_stalled(_BACKLOG_BYTES))
         self._has_read = True
         return request
 
@@ -142,7 +144,7 @@ class _CountedCall:
         self._sending = asyncio.ensure_future(self._context.write(data))
         self._sending.add_done_callback(lambda _: release())
         # What a node or the leader sends for this stream backs up behind an answer that the client does not read.
-        with self.account.counting_if_stalled(WINDOW_BYTES):
+        with self.account.counting_if_stalled(_BACKLOG_BYTES):
             await asyncio.shield(self._sending)
 
     def last_answer(self, response: Any) -> bytes:

@@ -35,6 +35,11 @@ from orch_support.helper_protocol import Done
 
 log = loggers.get("relay")
 FIRST_CALL_WAIT_S = 10.0
+#: The calls that change nothing and read no input, and so would not notice that their client has gone. They are
+#: cancelled then, so that they give up their permits and their helpers.
+_WITHOUT_INPUT = frozenset(
+    {"logs", "processes", "path_stat", "changes", "copy_out", "export", "image_save", "registry_check"}
+)
 
 
 class RelayServer:
@@ -89,6 +94,12 @@ class RelayServer:
     async def respond(self, call: calls.RelayCall, stream: Stream) -> None:
         """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client."""
         client = ClientStream(stream)
+        if call.WhichOneof("call") in _WITHOUT_INPUT:
+            await client.run_while_connected(self._respond(call, client))
+        else:
+            await self._respond(call, client)
+
+    async def _respond(self, call: calls.RelayCall, client: ClientStream) -> None:
         try:
             with CancellationGuard(), self._image_permit(call):
                 await self._serve_call(call, client)

@@ -36,7 +36,7 @@ MIB: Final = 1 << 20
 #: By how much each long-lived process may grow.
 BUDGETS: Final = {
     "manager": defaults.CALL_BYTES,
-    "gateway": 512 * MIB,
+    "gateway": defaults.GATEWAY_MEMORY_BYTES,
     "orchd": 128 * MIB,
     "supervisor": 16 * MIB,
     "keeper": 16 * MIB,
