@@ -10,6 +10,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 
 FLUSH_TIMEOUT_S = 60.0
+_LAST_INPUT_S = 1.0
 
 
 class Stream(Protocol):
@@ -31,8 +32,9 @@ class ClientStream:
     Several asyncio tasks may send on the stream, but only one may read from it.
     """
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: Stream, abandoned: asyncio.Event | None = None) -> None:
         self._stream = stream
+        self._abandoned = abandoned or asyncio.Event()
         self._send_lock = asyncio.Lock()
 
     async def send(self, output: calls.RelayOutput) -> None:
@@ -48,6 +50,11 @@ class ClientStream:
         """
         await self._stream.done_writing()
         await asyncio.wait({listening}, timeout=FLUSH_TIMEOUT_S)
+
+    async def until_abandoned(self) -> None:
+        """Waits until the client has gone and its last input has had time to arrive, without reading that input."""
+        await self._abandoned.wait()
+        await asyncio.sleep(_LAST_INPUT_S)
 
     async def _until_disconnected(self) -> None:
         """Discards the client's input until the client disconnects."""

@@ -14,6 +14,7 @@ from orch_agent.backups.service import BackupCalls
 from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream, Stream
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
+from orch_agent.faults import FaultBoundary
 from orch_agent.helpers.owners import Owner
 from orch_agent.helpers.process import call_helper
 from orch_agent.image_jobs.build_server import BuildServer
@@ -35,6 +36,8 @@ from orch_support.helper_protocol import Done
 
 log = loggers.get("relay")
 FIRST_CALL_WAIT_S = 10.0
+#: What gRPC raises for a stream that has ended, depending on the operation and on when it ended.
+_STREAM_LOST = (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError)
 #: The calls that change nothing and read no input, and so would not notice that their client has gone. They are
 #: cancelled then, so that they give up their permits and their helpers.
 _WITHOUT_INPUT = frozenset(
@@ -66,12 +69,27 @@ class RelayServer:
         self._backups = backups
         self._containers = containers
         self._image_permits = FairPermits(defaults.IMAGE_JOBS)
+        #: An event for each open relay, by its ID.
+        self._abandoned: dict[str, asyncio.Event] = {}
 
     async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
         """Opens the relay stream that the manager has asked for, and serves the call that arrives on it.
 
-        Errors are sent to the client.
+        Errors are sent to the client. None is raised, because that would end the agent's session and all other calls.
         """
+        self._abandoned[relay_id] = asyncio.Event()
+        try:
+            with FaultBoundary("relay"):
+                await self._serve(relay_id, channel)
+        finally:
+            del self._abandoned[relay_id]
+
+    def abandon(self, relay_id: str) -> None:
+        """Notes that the client of a relay has gone, which its stream cannot say while unread input blocks it."""
+        if relay_id in self._abandoned:
+            self._abandoned[relay_id].set()
+
+    async def _serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
         stream = dispatcher_pb2_grpc.RelayStub(channel).Open(None)
         try:
             hello = dispatcher.RelayHello(relay_id=relay_id, node_id=self._node_id)
@@ -80,20 +98,23 @@ class RelayServer:
                 first = await stream.read()
             if not isinstance(first, dispatcher.RelayDown) or first.WhichOneof("message") != "call":
                 return
-            await self.respond(first.call, stream)
+            await self.respond(first.call, stream, self._abandoned[relay_id])
             await stream.done_writing()
             # Cancelling the call would discard output that is still in flight.
             async with asyncio.timeout(FLUSH_TIMEOUT_S):
                 while isinstance(await stream.read(), dispatcher.RelayDown):
                     pass
-        except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError) as error:
+        except (*_STREAM_LOST, TimeoutError) as error:
             log.debug("relay.ended", relay=relay_id, why=str(error))
         finally:
             stream.cancel()
 
-    async def respond(self, call: calls.RelayCall, stream: Stream) -> None:
-        """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client."""
-        client = ClientStream(stream)
+    async def respond(self, call: calls.RelayCall, stream: Stream, abandoned: asyncio.Event | None = None) -> None:
+        """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client.
+
+        `abandoned` is set when the client has gone.
+        """
+        client = ClientStream(stream, abandoned)
         if call.WhichOneof("call") in _WITHOUT_INPUT:
             await client.run_while_connected(self._respond(call, client))
         else:
@@ -103,7 +124,7 @@ class RelayServer:
         try:
             with CancellationGuard(), self._image_permit(call):
                 await self._serve_call(call, client)
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except _STREAM_LOST:
             raise
         except Exception as error:
             failure = call_error(error)

@@ -58,12 +58,15 @@ class Relay:
         self.done = asyncio.Event()
         #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
         self.kills_command = False
+        #: Whether the caller has sent data.
+        self.has_input = False
         self._down: asyncio.Queue[RelayDown] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
         self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
         """Sends a frame to the node, or drops it if the stream has closed."""
         frame = RelayDown(input=message)
+        self.has_input |= message.HasField("data")
         if not self.done.is_set():
             await _put_unless(self._down, frame, self.done)
 
@@ -164,6 +167,8 @@ class RelayBroker:
             finally:
                 relay.kills_command = (call.exec.interactive or call.exec.tty) and self._is_revoked(caller)
                 relay.done.set()
+                if relay.has_input:  # The stream cannot tell the node, if the node's process does not read that input.
+                    session.send(ManagerMessage(relay_abandoned=RelayDirective(relay_id=relay.relay_id)))
                 self._relays.pop(relay.relay_id, None)
 
     async def serve(self, request_iterator: Any, context: _Context) -> None:

@@ -17,7 +17,7 @@ from orch_agent.volumes.populating import FileCopier
 from orch_agent.volumes.store import VolumeStore
 from orch_images.model import ImageInfo
 from orch_kernel import KernelError
-from orch_kernel.mounts import open_in_root
+from orch_kernel.mounts import ensure_directory, open_in_root
 from orch_model.access.task_access import is_api_socket
 from orch_model.labels import DIRECTORY_LABEL
 from orch_model.services.container_settings import tmpfs_option
@@ -248,8 +248,7 @@ def _create_subpath(directory: str, subpath: str) -> None:
         descriptors.callback(os.close, top)
         path = ""
         for name in subpath.split("/"):
-            with suppress(FileExistsError):
-                os.mkdir(name, 0o755, dir_fd=parent)
+            ensure_directory(name, parent)
             path += f"/{name}"
             parent = open_in_root(top, path, os.O_PATH)
             descriptors.callback(os.close, parent)

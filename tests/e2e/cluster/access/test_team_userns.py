@@ -109,6 +109,7 @@ def test_files_have_the_same_owners_with_and_without_a_namespace(clean: Playgrou
         assert host_root(clean, "nsshop_web") == host_root(clean, "nsshop_sidecar") == root
         sidecar = "touch /seeded/new; cat /site/index.html; wget -qO- http://127.0.0.1/"
         assert shell(clean, "nsshop_sidecar", sidecar) == ["hellohello"]
+        assert shell(clean, "nsshop_sidecar", "cat $(find /sys/fs/cgroup -name cgroup.procs)")
         assert shell(clean, "nsshop_web", "cat /proc/sys/net/ipv4/ping_group_range")[1] == "100"
         clean.orch("cp", str(tmp_path / "token"), "nsshop_web:/state/copy", env=member)
         assert shell(clean, "nsshop_web", script) == expected
