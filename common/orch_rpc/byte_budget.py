@@ -15,8 +15,9 @@ from orch_proto import defaults
 from orch_rpc.callers import Caller
 from orch_rpc.errors import ResourceExhausted
 
-#: A message is in memory twice: as bytes, and either parsed or in gRPC's own buffer.
-_COPIES: Final = 2
+#: A message is in memory twice: as bytes, and either parsed or in gRPC's own buffer. With the gaps that this leaves in
+#: the heap, an unread answer was measured at 2.6 times its size.
+_COST_FACTOR: Final = 3
 #: A message is stalled if it is still waiting after two such intervals. A single timer would also expire for every
 #: healthy message if the event loop itself was late.
 _STALL_CHECK_S: Final = 0.25
@@ -53,7 +54,7 @@ class ByteBudget:
         is_privileged = not caller.share  # an administrator or a node
         limit_bytes = defaults.CALL_BYTES - (0 if is_privileged else defaults.CALL_BYTES_RESERVE)
         # A caller that holds almost no bytes has not caused the overload, and can still make one call at a time.
-        if self._total_bytes >= limit_bytes and held_bytes > _COPIES * defaults.SMALL_REQUEST_BYTES:
+        if self._total_bytes >= limit_bytes and held_bytes > _COST_FACTOR * defaults.SMALL_REQUEST_BYTES:
             return _refusal("the manager holds too much data for its clients", f"{limit_bytes // defaults.MIB} MiB")
         return None
 
@@ -111,7 +112,7 @@ class CallAccount:
         if len(message) > defaults.SMALL_REQUEST_BYTES and (refusal := self._budget.refusal(self._caller)):
             self._end(refusal)  # A background task of the handler may be the one that reads the message.
             raise refusal
-        size_bytes = _COPIES * len(message)
+        size_bytes = _COST_FACTOR * len(message)
         self._budget.add(self._caller, size_bytes)
         return lambda: self._budget.add(self._caller, -size_bytes)
 

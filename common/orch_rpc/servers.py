@@ -66,7 +66,7 @@ class _ErrorMapper:
         self._method = method
         self._observer = observer
 
-    async def _abort(self, context: grpc.aio.ServicerContext[Any, Any], error: Exception) -> NoReturn:
+    async def _abort(self, context: grpc.aio.ServicerContext[Any, Any], error: Exception) -> None:
         """Aborts the call with the gRPC status for `error`. Anything but an `OrchError` is logged as a bug."""
         if not isinstance(error, OrchError):
             _log.exception("call.failed", error, method=self._method)
@@ -75,11 +75,15 @@ class _ErrorMapper:
                 f"{type(error).__name__}: {error}",
                 "this is a bug in orch; see the server's log for details",
             )
-        # gRPC keeps the error in a reference cycle. Its frames would keep the request and the answer in memory too.
-        error.__traceback__ = error.__context__ = error.__cause__ = None
         earlier: Any = context.trailing_metadata() or ()
         trailers = (*earlier, *error.to_trailers())
-        await context.abort(grpc.StatusCode[error.code.name], error.to_details(), trailers)
+        try:
+            await context.abort(grpc.StatusCode[error.code.name], error.to_details(), trailers)
+        except grpc.aio.AbortError as aborted:
+            # gRPC stores this exception in the call, and raises it again when the handler returns. Tracebacks would
+            # lead back to the call, and that cycle would keep its messages and buffers until a full garbage collection.
+            for each in (aborted, error):
+                each.__traceback__ = each.__context__ = each.__cause__ = None
 
     async def run(
         self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]

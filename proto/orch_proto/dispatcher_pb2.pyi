@@ -958,7 +958,7 @@ class ManagerMessage(_message.Message):
     def network_checked(self) -> Global___NetworkChecked: ...
     @_builtins.property
     def relay_abandoned(self) -> Global___RelayDirective:
-        """The caller of this relay has gone. Its stream cannot say so while unread input blocks it."""
+        """The caller of this relay has gone. The agent may not be reading its stream."""
 
     def __init__(
         self,

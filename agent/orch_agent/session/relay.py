@@ -33,6 +33,7 @@ from orch_support import loggers
 from orch_support.cancellation import CancellationGuard
 from orch_support.fair_share import FairPermits
 from orch_support.helper_protocol import Done
+from orch_support.waiting import run_unless
 
 log = loggers.get("relay")
 FIRST_CALL_WAIT_S = 10.0
@@ -115,8 +116,11 @@ class RelayServer:
         `abandoned` is set when the client has gone.
         """
         client = ClientStream(stream, abandoned)
-        if call.WhichOneof("call") in _WITHOUT_INPUT:
+        kind = call.WhichOneof("call")
+        if kind in _WITHOUT_INPUT:
             await client.run_while_connected(self._respond(call, client))
+        elif kind in ("image_pull", "image_push"):  # These stop reading, and a slow registry can keep them for hours.
+            await run_unless(self._respond(call, client), client.until_abandoned())
         else:
             await self._respond(call, client)
 

@@ -58,15 +58,14 @@ class Relay:
         self.done = asyncio.Event()
         #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
         self.kills_command = False
-        #: Whether the caller has sent data.
-        self.has_input = False
+        #: Whether the node has ended the call with a result or an error.
+        self.is_answered = False
         self._down: asyncio.Queue[RelayDown] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
         self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
         """Sends a frame to the node, or drops it if the stream has closed."""
         frame = RelayDown(input=message)
-        self.has_input |= message.HasField("data")
         if not self.done.is_set():
             await _put_unless(self._down, frame, self.done)
 
@@ -88,6 +87,7 @@ class Relay:
 
     async def put_output(self, output: RelayOutput) -> None:
         """Queues a frame from the node for the caller. Waits while the queue is full, unless the caller has gone."""
+        self.is_answered |= output.WhichOneof("output") in ("result", "error")
         await _put_unless(self._up, output, self.done)
 
     async def ended(self, error: CallError | None) -> None:
@@ -167,7 +167,7 @@ class RelayBroker:
             finally:
                 relay.kills_command = (call.exec.interactive or call.exec.tty) and self._is_revoked(caller)
                 relay.done.set()
-                if relay.has_input:  # The stream cannot tell the node, if the node's process does not read that input.
+                if not relay.is_answered:  # The node may not be reading the stream, so its session says this too.
                     session.send(ManagerMessage(relay_abandoned=RelayDirective(relay_id=relay.relay_id)))
                 self._relays.pop(relay.relay_id, None)
 

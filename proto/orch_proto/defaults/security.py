@@ -80,7 +80,7 @@ CALL_BYTES_PER_CERTIFICATE: Final = _group.add(
     64 * MIB,
     "bytes",
     "limit",
-    "about 30 pages of lists, or 25 streams that nobody reads",
+    "about 20 pages of lists, or 20 streams that nobody reads",
 )
 CALL_BYTES: Final = _group.add(
     "memory for all requests and unsent answers", 256 * MIB, "bytes", "limit", "fits a manager with 1 GB"

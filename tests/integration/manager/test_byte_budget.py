@@ -104,8 +104,8 @@ def test_administrators_keep_a_reserve(tmp_path: Path) -> None:
             )
             assert manager.peak_memory_bytes() - before_bytes < defaults.CALL_BYTES + MARGIN_BYTES
             async with manager.as_identity(admin) as (_, api):
-                answers = await asyncio.gather(*(api.List(CONFIGS) for _ in range(6)))
-            assert [len(answer.objects) for answer in answers] == [4] * 6
+                answers = await asyncio.gather(*(api.List(CONFIGS) for _ in range(4)))
+            assert [len(answer.objects) for answer in answers] == [4] * 4
 
     with_manager(tmp_path, scenario)
 

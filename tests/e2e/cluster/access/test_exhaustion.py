@@ -33,7 +33,8 @@ from support.exhaustion.memory import MemoryWatch
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("an overload ends only its own requests")]
 
 MIB: Final = 1 << 20
-#: By how much each long-lived process may grow.
+#: By how much one call may make each long-lived process grow. All calls together may add twice as much, because malloc
+#: keeps some of the memory that earlier calls have freed.
 BUDGETS: Final = {
     "manager": defaults.CALL_BYTES,
     "gateway": defaults.GATEWAY_MEMORY_BYTES,
@@ -61,6 +62,7 @@ UNREACHED: Final = {
     "POST /configs/{id}/update": "the body would have to repeat the config",
     "POST /secrets/{id}/update": "the body would have to repeat the secret",
     "POST /images/{id:.+}/tag": "the manager admits only administrators, who make the call through gRPC",
+    "GET /images/{id:.+}/get": "the manager admits only administrators, who make the call through gRPC",
     "web UI service-variable": "the service has no variable",
 }
 #: Some of the calls that must get large answers. Otherwise the fixtures have stopped being hostile.
@@ -135,7 +137,9 @@ class Trial:
                 await eventually(self._recover)
             except (grpc.RpcError, OSError) as error:
                 pytest.fail("\n".join([*self.problems, f"{call.name}: its caller is not served again: {error!r}"]))
-        if call.is_permitted and all(outcome.refusal for outcome in outcomes):
+        # A destructive call may find nothing left to destroy. "Too many" means that an earlier flood is still draining.
+        is_refused = all(outcome.refusal and "too many" not in outcome.refusal for outcome in outcomes)
+        if call.is_permitted and not call.is_destructive and is_refused:
             self.unreached[call.name] = {outcome.refusal for outcome in outcomes}
         if any(outcome.received_bytes > defaults.SMALL_REQUEST_BYTES for outcome in outcomes):
             self.large.add(call.name)
@@ -183,7 +187,7 @@ class Trial:
             # A process does not return all its memory, so only the calls that have added to an excess are blamed.
             if grown > before[part] + NOISE_BYTES:
                 print(f"{call.name}: {part} from +{before[part] // MIB} to +{grown // MIB} MiB")
-                if grown > BUDGETS[part]:
+                if grown > min(before[part] + BUDGETS[part], 2 * BUDGETS[part]):
                     self.problems.append(f"{call.name}: {part} has grown by {grown // MIB} MiB")
         self.problems += [f"{call.name}: {part} has ended" for part in self._memory.take_ended() if part != "gateway"]
 
