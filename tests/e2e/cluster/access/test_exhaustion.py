@@ -18,10 +18,12 @@ from typing import Final
 import grpc
 import pytest
 
+from orch_agent.containers.service import MAX_CALLS
 from orch_proto import defaults
 from orch_proto.control_pb2 import ExecRequest, ListRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_CONFIG
+from orch_rpc.channels import WINDOW_BYTES
 from support.cluster.playground_driver import Playground, unique_subnet
 from support.cluster.shared_playgrounds import running_playground
 from support.exhaustion.calls import Call, Outcome, Request
@@ -38,7 +40,8 @@ MIB: Final = 1 << 20
 BUDGETS: Final = {
     "manager": defaults.CALL_BYTES,
     "gateway": defaults.GATEWAY_MEMORY_BYTES,
-    "orchd": 128 * MIB,
+    # orchd has no budget of its own, but a limit on the open calls to containers, whose streams each buffer data.
+    "orchd": MAX_CALLS * 2 * WINDOW_BYTES,
     "supervisor": 16 * MIB,
     "keeper": 16 * MIB,
     "network": 16 * MIB,
