@@ -48,4 +48,4 @@ def main(agent: AgentChannel) -> None:
         serve(agent, Launch, lambda launch, _agent: _become_restic(launch))
     except (KernelError, OSError) as failure:
         os.write(2, f"cannot start restic: {failure}\n".encode(errors="replace"))
-        raise SystemExit(1) from failure
+    raise SystemExit(1)  # restic has not run, and the agent would take the status 0 for its success.
