@@ -8,7 +8,6 @@ import signal
 
 from orch_kernel import KernelError
 from orch_runtime.cgroups.interface import (
-    CGROUP_MODE,
     CgroupBackend,
     list_cgroups,
     memory_controller_warning,
@@ -68,7 +67,6 @@ class CgroupV1(CgroupBackend):
         for directory in self._directories:
             try:
                 os.mkdir(f"{directory}/{name}")
-                os.chmod(f"{directory}/{name}", CGROUP_MODE)
             except FileExistsError:
                 continue
             except FileNotFoundError:

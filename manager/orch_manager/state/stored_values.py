@@ -61,9 +61,6 @@ def hide_values_in_status(reader: StoreReader, task: Task) -> None:
     stack = reader.get(Stack, task.stack_id)
     if stack is None or not stack.has_stored_variables:
         return
-    texts = [(status, "error"), (status, "output"), (status.health, "last_output")]
-    if status.userns_problem:  # It may name a mount's target, and the other two texts quote it.
-        texts += [(status, "userns_problem"), (status, "notice"), (status, "message")]
-    for part, name in texts:
+    for part, name in ((status, "error"), (status, "output"), (status.health, "last_output")):
         if text := getattr(part, name):
             setattr(part, name, hide_values(text, stored_values(stack)))

@@ -376,13 +376,14 @@ def test_pull_errors_are_distinct(store: ImageStore, faulty: FaultyRegistry) -> 
 
 
 WORKER_SCRIPT = """
-import socket
+import signal, socket
 from orch_agent.image_jobs import process
-process.main(process.AgentChannel(socket.socket(fileno=0)))
+signal.signal(signal.SIGTERM, process._on_sigterm)
+process.serve_job(socket.socket(fileno=0))
 """
 
 
-@pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGINT])
+@pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM])
 @pytest.mark.long
 def test_killed_pull_resumes(tmp_path: Path, faulty: FaultyRegistry, stop: signal.Signals) -> None:
     """After a pull is killed at any of five points, the next one resumes and completes."""

@@ -1,1 +1,0 @@
-"""Measures volumes, writable layers and other directory trees in a helper process."""
