@@ -117,6 +117,21 @@ class CallAccount:
         return lambda: self._budget.add(self._caller, -size_bytes)
 
     @contextmanager
+    def holding(self, size_bytes: int) -> Iterator[None]:
+        """Counts `size_bytes` for the duration of the block.
+
+        Raises:
+            BudgetExceeded: the caller's budget is full.
+        """
+        if refusal := self._budget.refusal(self._caller):
+            raise refusal
+        self._budget.add(self._caller, size_bytes)
+        try:
+            yield
+        finally:
+            self._budget.add(self._caller, -size_bytes)
+
+    @contextmanager
     def counting_if_stalled(self, backlog_bytes: int) -> Iterator[None]:
         """Counts `backlog_bytes` for the rest of the block if it stalls, or ends the call if the budget is full.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
 
@@ -284,8 +284,8 @@ class CallLimits(Interceptor):
             return await _read(context)
         try:
             async with asyncio.timeout(defaults.UPLOAD_TIMEOUT_MS / 1000), AsyncExitStack() as turn:
-                # gRPC already buffers the start of a request that waits for its turn.
-                with account.counting_if_stalled(0):
+                # gRPC already buffers the start of a request that waits for its turn. Small requests hardly ever wait.
+                with account.holding(WINDOW_BYTES) if usage.uploads.locked() else nullcontext():
                     await turn.enter_async_context(usage.uploads)
                 with account.counting_if_stalled(defaults.REQUEST_BYTES):
                     data = await _read(context)

@@ -93,7 +93,7 @@ CALL_BYTES_RESERVE: Final = _group.add(
     "an administrator can always remove a user",
 )
 UPLOADS_PER_CERTIFICATE: Final = _group.add(
-    "requests read at once from a worker or user", 4, "count", "limit", "further requests wait"
+    "requests read at once from a worker or user", 2, "count", "limit", "further requests wait"
 )
 UPLOAD_TIMEOUT_MS: Final = _group.add(
     "time to send a request", 120_000, "ms", "limit", "enough for the largest stack at 1.5 Mbit/s"

@@ -137,3 +137,24 @@ def test_stalled_streams_beyond_the_budget_end_with_the_reason(tmp_path: Path) -
         assert all(outcome == "complete" or "limited to 64 MiB" in outcome for outcome in outcomes)
 
     with_manager(tmp_path, scenario)
+
+
+def test_requests_that_wait_to_be_read_count_against_the_budget(tmp_path: Path) -> None:
+    """Behind slow uploads, only as many requests wait as the budget allows. A burst of small requests is all served."""
+    nodes = control.ListRequest(kind=OBJECT_KIND_NODE)
+
+    async def scenario(manager: RealManager) -> None:
+        reader = await manager.add_user("reader", "read")
+        async with manager_channel(manager.address, reader) as channel:
+            api = ControlStub(channel)
+            assert all(answer.objects for answer in await asyncio.gather(*(api.List(nodes) for _ in range(800))))
+
+            slow_uploads = [channel.stream_stream(LIST)() for _ in range(defaults.UPLOADS_PER_CERTIFICATE)]
+            await asyncio.gather(*(upload.wait_for_connection() for upload in slow_uploads))
+            outcomes = asyncio.as_completed([api.List(nodes).details() for _ in range(100)], timeout=10)
+            assert "limited to 64 MiB" in await next(outcomes)
+            for upload in slow_uploads:
+                upload.cancel()
+            assert "" in [await outcome for outcome in outcomes]
+
+    with_manager(tmp_path, scenario)

@@ -50,9 +50,6 @@ BUDGETS: Final = {
 NOISE_BYTES: Final = 4 * MIB
 #: How many requests each user has open in a flood.
 FLOOD_REQUESTS: Final = 64
-#: What a call may add to a part beyond its budget. Each large request that waits for its turn to be read fills its
-#: flow-control window inside gRPC, which the manager's budget does not count. The first round is still open in a flood.
-UNCOUNTED_BYTES: Final = {("large requests", "manager"): 2 * FLOOD_REQUESTS * WINDOW_BYTES}
 #: A request that ends within this time, and has a small answer, cannot pile up.
 QUICK_S: Final = 0.25
 #: A flood lasts until no process has grown for one step, but no more than this many steps.
@@ -203,8 +200,7 @@ class Trial:
             # A process does not return all its memory, so only the calls that have added to an excess are blamed.
             if grown > before[part] + NOISE_BYTES:
                 print(f"{call.name}: {part} from +{before[part] // MIB} to +{grown // MIB} MiB")
-                allowed = BUDGETS[part] + UNCOUNTED_BYTES.get((call.name, part), 0)
-                if grown > min(before[part] + allowed, 2 * BUDGETS[part]):
+                if grown > min(before[part] + BUDGETS[part], 2 * BUDGETS[part]):
                     self.problems.append(f"{call.name}: {part} has grown by {grown // MIB} MiB")
         self.problems += [f"{call.name}: {part} has ended" for part in self._memory.take_ended() if part != "gateway"]
 
