@@ -6,7 +6,7 @@ import json
 import os
 import signal
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -26,6 +26,7 @@ from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening
+from support.backup_targets import s3_target
 from support.cluster import ledger, playground_driver
 from support.cluster.old_release import OLD_VERSION, OldHosts
 from support.cluster.playground_driver import (
@@ -36,10 +37,11 @@ from support.cluster.playground_driver import (
     wait_for,
 )
 from support.cluster.privileges import assert_unprivileged
+from support.cluster.route_lab import local_lab
 from support.cluster.shared_playgrounds import build_test_image, running_playground
-from support.cluster.standbys import SHORT_DEFAULTS
+from support.cluster.standbys import SHORT_DEFAULTS, standby_of
 from support.cluster.strangers import status_of
-from support.cluster.web_clients import Site
+from support.cluster.web_clients import Site, posting
 from support.process_state import in_network_namespace
 
 pytestmark = [
@@ -83,6 +85,20 @@ services:
 volumes:
   data:
 """
+#: A team's stack, which both versions deploy.
+SHOP = """
+name: shop
+services:
+  web:
+    image: webapp:1
+    environment: [VERSION]
+    deploy: {replicas: 2}
+    x-orch: {routes: [{host: shop.internal, port: 8080}]}
+  db: {image: "test:1", stop_signal: KILL, volumes: ["data:/data"]}
+volumes:
+  data:
+    x-orch: {backup: "@yearly"}
+"""
 #: Stacks whose second release is unfinished during the upgrade. Their commands see the version.
 UNFINISHED_STACKS = {
     "canary": """
@@ -119,12 +135,30 @@ def old_command(hosts: OldHosts) -> Iterator[None]:
 
 
 @contextmanager
-def uninterrupted_traffic(playground: Playground, ledger_node: int) -> Iterator[None]:
-    """Requests the published port and both routes on every node, and writes to the leased volume, during the body.
+def repeating(request: Callable[[], bool]) -> Iterator[None]:
+    """Repeats a request in a thread during the body, and fails if it ever returns False or raises an exception."""
+    done = Event()
+
+    def repeat() -> None:
+        while not done.wait(0.1):
+            assert request()
+
+    with ThreadPoolExecutor(1) as pool:
+        requests = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            done.set()
+        requests.result()
+
+
+@contextmanager
+def uninterrupted_traffic(playground: Playground) -> Iterator[None]:
+    """Requests the published port and both routes on every node during the body.
 
     Fails if a request is lost, or if the route with access rules gives any other answer than a refusal.
     """
-    done, opener, root = Event(), build_opener(ProxyHandler({})), playground.folder / "root.pem"
+    opener, root = build_opener(ProxyHandler({})), playground.folder / "root.pem"
     root.write_text(playground.orch("route", "ca").stdout)
 
     def request_all() -> bool:
@@ -135,7 +169,6 @@ def uninterrupted_traffic(playground: Playground, ledger_node: int) -> Iterator[
                 connection.sendall(f"GET / HTTP/1.0\r\nHost: {HOST}\r\n\r\n".encode())
                 assert answer.read().endswith(b"hello\n")
             assert status_of(Site(PROTECTED_HOST, str(node.address), root)) == 403
-        assert ledger.add_row(playground, ledger_node, "row")
         return True
 
     def is_serving() -> bool:
@@ -144,18 +177,18 @@ def uninterrupted_traffic(playground: Playground, ledger_node: int) -> Iterator[
         except (OSError, AssertionError):
             return False
 
-    def repeat() -> None:
-        while not done.wait(0.1):
-            request_all()
-
     wait_for(is_serving, "the published port and the route on all nodes")
-    with ThreadPoolExecutor(1) as pool:
-        requests = pool.submit(repeat)
-        try:
-            yield
-        finally:
-            done.set()
-        requests.result()
+    with repeating(request_all):
+        yield
+
+
+@contextmanager
+def uninterrupted_writes(playground: Playground, ledger_node: int) -> Iterator[None]:
+    """Writes to the leased volume during the body, and fails if a write is not acknowledged."""
+    write = partial(ledger.add_row, playground, ledger_node, "during")
+    wait_for(write, "the first write")
+    with repeating(write):
+        yield
 
 
 @contextmanager
@@ -369,7 +402,11 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
         unfinished = release_tasks(playground)
         since, old_helpers = ready_since(playground), helpers(playground)
 
-        with uninterrupted_traffic(playground, ledger_node), held_connections(playground):
+        with (
+            uninterrupted_traffic(playground),
+            uninterrupted_writes(playground, ledger_node),
+            held_connections(playground),
+        ):
             hosts.install(playground.info().members[0].hostname)  # a leader that resigns prefers the first member
             wait_for(lambda: len(upgraded(playground)) == 1, "a new manager", 60)
             check_early_election(playground)
@@ -423,6 +460,57 @@ def test_one_command_upgrades_a_locked_cluster(tmp_path: Path, busybox: str, man
             assert f"All nodes run orch {VERSION}." in result.stdout, result
         assert playground.info().cluster.schema_version == SCHEMA_VERSION
         assert task_processes(playground.running()) == before
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.needs("haproxy")
+def test_a_cluster_with_teams_backups_and_a_standby_loses_no_request(tmp_path: Path, busybox: str) -> None:
+    """Afterwards the pipeline still deploys, the standby follows, and the old release's backup can be restored."""
+    playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=3, workers=1)
+    hosts = OldHosts(playground)
+    pipeline = {"ORCH_CONFIG": str(tmp_path / "pipeline"), "ORCH_HOST": "production"}
+    deploy = partial(playground.orch, "deploy", playground.file(SHOP), limit_s=150)
+    with ExitStack() as stack:
+        with old_command(hosts):
+            stack.enter_context(running_playground(playground))
+            build_test_image(playground, Path(busybox))
+            lab = local_lab(playground)
+            bucket = stack.enter_context(s3_target(tmp_path / "s3", str(playground.layout.subnet[1])))
+            playground.orch("backup", "target", *bucket.arguments)
+            playground.orch("team", "set", "shop", "--domain", "shop.internal")
+            context = playground.orch("cluster", "user", "add", "ci", "--team", "shop", "--output", "-").stdout
+            playground.orch("context", "import", "production", "-", stdin=context, env=pipeline)
+            deploy(env=pipeline | {"VERSION": "1"})
+            playground.deploy("ledger", ledger.STACK.replace("PERIOD", "1m"), "--detach")
+            playground.orch("exec", "shop_db", "sh", "-c", "echo saved >/data/orders")
+            playground.orch("backup", "run", limit_s=150)
+        ledger_node = ledger.wait_for_lease(playground, 150)
+        before = task_processes(playground.running())
+
+        sites = lab.sites("shop.internal")
+        with posting(sites * 2) as kept_alive, posting(sites, reconnect=True) as reconnecting:
+            with uninterrupted_writes(playground, ledger_node):
+                result = hosts.upgrade()
+                assert f"All nodes run orch {VERSION}." in result.stdout, result
+            assert task_processes(playground.running()) == before
+            deploy(env=pipeline | {"VERSION": "2"})
+        for tally in (kept_alive, reconnecting):
+            print(tally)
+            assert not tally.failures, tally
+            assert set(tally.by_version) == {"1", "2"}
+
+        assert playground.orch("exec", "ledger_db", "true", env=pipeline, ok=False).status
+        playground.orch("exec", "shop_db", "rm", "/data/orders", env=pipeline)
+        playground.orch("volume", "restore", "--yes", "shop_data", limit_s=150)
+        playground.wait_running("shop_db", 1)
+        assert playground.orch("exec", "shop_db", "cat", "/data/orders").stdout == "saved\n"
+        playground.orch("backup", "run", limit_s=150)
+        assert ledger.add_row(playground, ledger_node, "upgraded")
+        standby = playground.node_layout(standby_of(playground, ledger.VOLUME)[0])
+        playground.orch("volume", "move", "--yes", ledger.VOLUME, standby.hostname, limit_s=150)
+        assert ledger.rows_on(playground, standby.number) == {"during", "upgraded"}
+        wait_for(lambda: "All is well" in playground.orch("status", ok=False).stdout, "a healthy status", 150)
 
 
 @pytest.mark.long
