@@ -144,9 +144,13 @@ async def closed_port_findings(closed: Sequence[IncomingPort], family: Family) -
     listed = ", ".join(f"{port.port}/{port.protocol} ({port.purpose})" for port in closed)
     commands = await asyncio.to_thread(opening_commands, closed)
     if commands:
-        advice = f"on that host, run `{' && '.join(commands)}`, or let orch open all the ports that it needs"
+        advice = f"run `{' && '.join(commands)}` on the host, or let orch open all the ports that it needs"
     else:
-        advice = "allow these ports on that host"
+        advice = "allow these ports on the host"
+    # A Compose file often publishes a port only for its author's laptop, and opening it could expose a database.
+    if any(port not in ROUTE_PORTS for port in closed):
+        private = "if a port need not be public, remove it from `ports`, which routes and other services do not need"
+        advice = f"{private}; otherwise {advice}"
     advice += f"; if only some clients may connect, admit the probes from {probe_host.ADDRESSES[family]} too"
     return [
         NodeFinding(

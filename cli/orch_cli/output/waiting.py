@@ -185,7 +185,7 @@ class Waiter:
         statuses = (each.certificate for each in report.routes)
         just_accepted = {each.terms_url for each in statuses if each.terms_unix_ms >= self._started_unix_ms}
         for url in filter(None, just_accepted):
-            note(f"With its first order, the cluster has accepted the CA's terms of service: {url}")
+            note(f"By ordering a certificate, the cluster has accepted the CA's terms of service: {url}")
         if not self._arguments.quiet:
             target = orch.find_target(self._arguments.host)
             playground = playground_name(target) if isinstance(target, str) else ""

@@ -1,4 +1,4 @@
-"""A real ACME server, pebble, with its DNS server, in a network namespace on a playground's switch.
+"""A real ACME server, pebble, with its DNS server, in a network namespace beside the nodes.
 
 As by default, it rejects 5 % of the nonces and reuses half of the authorisations.
 """
@@ -24,7 +24,7 @@ import pytest
 from orch_playground import network
 from support.cluster.playground_driver import Playground, wait_for
 
-_MANAGEMENT_PORT, _DNS_PORT, _DNS_MANAGEMENT_PORT = 15000, 8053, 8055
+_MANAGEMENT_PORT, _DNS_MANAGEMENT_PORT = 15000, 8055
 #: Each CA has a URL of its own. Otherwise a shared playground would keep the certificates of the one before.
 _ACME_PORTS = itertools.count(14000)
 
@@ -34,8 +34,15 @@ class Pebble:
     """A running CA."""
 
     address: str
+    #: The URL of its ACME directory.
+    directory: str
     folder: Path
     process: subprocess.Popen[bytes]
+
+    @property
+    def server_certificate(self) -> Path:
+        """The self-signed certificate of the ACME directory."""
+        return self.folder / "server.pem"
 
     @property
     def root(self) -> Path:
@@ -67,7 +74,7 @@ class Pebble:
 
     def _fetch_root(self) -> bytes | None:
         assert self.process.poll() is None, (self.folder / "pebble.log").read_text()
-        context = ssl.create_default_context(cafile=self.folder / "server.pem")
+        context = ssl.create_default_context(cafile=self.server_certificate)
         with closing(http.client.HTTPSConnection(self.address, _MANAGEMENT_PORT, context=context)) as connection:
             try:
                 connection.request("GET", "/roots/0")
@@ -85,21 +92,43 @@ def running_pebble(
     With a ``resolver``, it asks that server and validates every order. With an ``eab_key``, it requires the external
     account ``tests``.
     """
-    if shutil.which("pebble-challtestsrv") is None:
-        pytest.skip("pebble is missing (Debian: pebble)")
     layout = playground.layout
     host = replace(playground.node, address=layout.subnet[9], namespace=f"orch-{layout.name}-ca", port="ca")
-    address, folder = str(host.address), Path(tempfile.mkdtemp(prefix="pebble", dir=playground.folder))
-    port = next(_ACME_PORTS)
-    _write_settings(folder, address, port, lifetime_s, eab_key)
-    env = {"PATH": os.environ["PATH"], "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0" if resolver else "50"}
-    dns_server = f"{resolver}:53" if resolver else f"127.0.0.1:{_DNS_PORT}"
+    folder = Path(tempfile.mkdtemp(prefix="pebble", dir=playground.folder))
+    address, target = str(host.address), str(playground.nodes[-1].address)
     with ExitStack() as stack:
         stack.callback(network.remove_node, host)
         network.create_node(layout, host)
+        pebble = stack.enter_context(
+            pebble_in(host.namespace_path, address, folder, target, lifetime_s, resolver=resolver, eab_key=eab_key)
+        )
+        trust = ("--acme-ca-file", str(pebble.server_certificate))
+        playground.orch("cluster", "update", "--acme-directory", pebble.directory, *trust)
+        yield pebble
+        playground.orch("cluster", "update", "--acme-directory", "off", node=playground.leader())
+
+
+@contextmanager
+def pebble_in(
+    namespace: Path,
+    address: str,
+    folder: Path,
+    target: str,
+    lifetime_s: int = 7200,
+    *,
+    resolver: str = "",
+    eab_key: str = "",
+) -> Iterator[Pebble]:
+    """Runs a CA at an address of a network namespace, with a DNS server that resolves every name to `target`."""
+    if shutil.which("pebble-challtestsrv") is None:
+        pytest.skip("pebble is missing (Debian: pebble)")
+    port = next(_ACME_PORTS)
+    _write_settings(folder, address, port, lifetime_s, eab_key)
+    env = {"PATH": os.environ["PATH"], "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0" if resolver else "50"}
+    with ExitStack() as stack:
 
         def start(*command: str) -> subprocess.Popen[bytes]:
-            enter = ("nsenter", f"--net={host.namespace_path}")
+            enter = ("nsenter", f"--net={namespace}")
             with (folder / f"{command[0]}.log").open("wb") as log:
                 process = subprocess.Popen([*enter, *command], cwd=folder, env=env, stdout=log, stderr=log)
             stack.enter_context(process)
@@ -107,16 +136,12 @@ def running_pebble(
             return process
 
         unused = ("-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6=")
-        ports = (f"-dns01=:{_DNS_PORT}", f"-management=:{_DNS_MANAGEMENT_PORT}")
-        start("pebble-challtestsrv", *unused, *ports, f"-defaultIPv4={playground.nodes[-1].address}")
-        pebble = Pebble(address, folder, start("pebble", "-config=pebble.json", f"-dnsserver={dns_server}"))
+        ports = ("-dns01=:53", f"-management=:{_DNS_MANAGEMENT_PORT}")
+        start("pebble-challtestsrv", *unused, *ports, f"-defaultIPv4={target}")
+        process = start("pebble", "-config=pebble.json", f"-dnsserver={resolver or '127.0.0.1'}:53")
+        pebble = Pebble(address, f"https://{address}:{port}/dir", folder, process)
         pebble.root.write_bytes(wait_for(pebble._fetch_root, "pebble to start"))
-        directory = f"https://{address}:{port}/dir"
-        playground.orch(
-            "cluster", "update", "--acme-directory", directory, "--acme-ca-file", str(folder / "server.pem")
-        )
         yield pebble
-        playground.orch("cluster", "update", "--acme-directory", "off", node=playground.leader())
 
 
 def self_signed(certificate: Path, key: Path, name: str) -> None:

@@ -24,6 +24,11 @@ chmod 700 "$PGDATA"
 if [ ! -e "$PGDATA/PG_VERSION" ]; then
   initdb --no-sync
   [ -z "$POSTGRES_DB" ] || echo "CREATE DATABASE $POSTGRES_DB" | postgres --single postgres
+  if [ -n "$POSTGRES_PASSWORD" ]; then
+    echo "ALTER USER postgres PASSWORD '$POSTGRES_PASSWORD'" | postgres --single postgres
+    echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
+    echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
+  fi
   sync -f "$PGDATA"
 fi
 exec postgres
@@ -45,17 +50,24 @@ def _layer(prefix: Path, volume: str) -> bytes:
     )
 
 
-def archive(busybox: Path, major: int = 17) -> bytes:
+def layers_and_config(busybox: Path, major: int = 17) -> tuple[list[bytes], bytes]:
+    """Returns the image's uncompressed layers, and its configuration."""
     prefix = CACHE / f"postgres-{major}"
     volume, data = _DIRECTORIES[major]
-    layers = {"base.tar": base_layer(busybox), "postgres.tar": _layer(prefix, volume)}
+    layers = [base_layer(busybox), _layer(prefix, volume)]
     config = config_of(
-        layers.values(),
+        layers,
         Env=[f"PATH={prefix}/bin:/bin", f"PGDATA={data}"],
         User="999:999",
         StopSignal="SIGINT",
         Cmd=["sh", "-ec", _START],
     )
+    return layers, config
+
+
+def archive(busybox: Path, major: int = 17) -> bytes:
+    contents, config = layers_and_config(busybox, major)
+    layers = dict(zip(("base.tar", "postgres.tar"), contents, strict=True))
     manifest = [{"Config": "config.json", "RepoTags": [f"postgres:{major}"], "Layers": list(layers)}]
     files = layers | {"config.json": config, "manifest.json": json.dumps(manifest).encode()}
     return tar(*(entry(name, content) for name, content in files.items()))

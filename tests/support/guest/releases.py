@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from functools import cache
 from pathlib import Path
 
@@ -69,13 +70,13 @@ class Laptop:
     """Runs orch's command line outside the cluster, with ssh keys for the virtual hosts.
 
     Args:
-        directory: becomes the home directory and the working directory.
+        directory: becomes the home directory, and the first working directory.
         namespace: the network namespace of the hosts' switch.
         keys: the private keys for ssh.
     """
 
     def __init__(self, directory: Path, namespace: Path, keys: list[Path]) -> None:
-        self.directory = directory
+        self.directory = self.working_directory = directory
         self._namespace = namespace
         (directory / "bin").mkdir(parents=True)
         options = "-F none -oStrictHostKeyChecking=no -oUserKnownHostsFile=/dev/null -oLogLevel=ERROR -oBatchMode=yes"
@@ -89,15 +90,16 @@ class Laptop:
         shutil.rmtree(self.directory / "site", ignore_errors=True)
         shutil.unpack_archive(wheel, self.directory / "site", "zip")
 
-    def orch(self, *arguments: str, ok: bool = True) -> str:
-        """Runs a command, checks whether it succeeds as `ok` says, and returns both of its output streams."""
+    def orch(self, *arguments: str, ok: bool | None = True) -> str:
+        """Runs a command, and returns both of its output streams. `ok` is whether it succeeds, or None for either."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("ORCH_")}
         environment["PATH"] = f"{self.directory}/bin:{os.environ['PATH']}"
         environment |= {"ORCH_CONFIG": f"{self.directory}/config", "PYTHONPATH": f"{self.directory}/site"}
         command = ["nsenter", f"--net={self._namespace}", sys.executable, "-m", "orch_cli.main", *arguments]
+        started_s = time.monotonic()
         result = subprocess.run(
             command,
-            cwd=self.directory,
+            cwd=self.working_directory,
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -105,6 +107,6 @@ class Laptop:
             text=True,
             check=False,
         )
-        print(f"$ orch {' '.join(arguments)}\n{result.stdout}", flush=True)
-        assert (result.returncode == 0) == ok, result.stdout
+        print(f"$ orch {' '.join(arguments)}  # {time.monotonic() - started_s:.0f} s\n{result.stdout}", flush=True)
+        assert ok in (None, result.returncode == 0), result.stdout
         return result.stdout

@@ -104,9 +104,13 @@ class RealRegistry:
         directory: the directory for its state.
         tls: the certificate and key, to enable TLS.
         requires_login: whether it requires the credentials of `USER`.
+        address: the address on which it listens instead of the loopback address.
     """
 
-    def __init__(self, directory: Path, tls: tuple[Path, Path] | None = None, *, requires_login: bool = False) -> None:
+    def __init__(
+        self, directory: Path, tls: tuple[Path, Path] | None = None, *, requires_login: bool = False, address: str = ""
+    ) -> None:
+        self._address = address
         self._requires_login = requires_login
         self._directory = directory
         self._tls = tls
@@ -121,7 +125,7 @@ class RealRegistry:
 
     @property
     def host(self) -> str:
-        return f"localhost:{self._port}"
+        return f"{self._address or 'localhost'}:{self._port}"
 
     @property
     def url(self) -> str:
@@ -136,7 +140,7 @@ class RealRegistry:
     def _start_at(self, port: int) -> bool:
         assert DOCKER_REGISTRY is not None
         self._port = port
-        http: dict[str, Any] = {"addr": f"127.0.0.1:{port}"}
+        http: dict[str, Any] = {"addr": f"{self._address or '127.0.0.1'}:{port}"}
         if self._tls:
             http["tls"] = {"certificate": str(self._tls[0]), "key": str(self._tls[1])}
         config = self._directory / "registry.yml"
