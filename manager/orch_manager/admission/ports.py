@@ -42,7 +42,11 @@ class PortCheck:
 
     @cached_property
     def _taken(self) -> ClusterPorts:
-        """The published ports that the request's services cannot have, because other services use them.
+        """The published ports that the request's services cannot have, because other services use them."""
+        return self._taken_without(self._pruned)
+
+    def _taken_without(self, pruned: Collection[str]) -> ClusterPorts:
+        """Returns the ports that remain taken if the request prunes these services.
 
         The request's services all belong to the same stack, or to none.
         """
@@ -50,7 +54,7 @@ class PortCheck:
         names = {spec.annotations.name for spec in specs}
         stack = next(iter(self._reader.find(Stack, name=self._stack_name)), Stack())
         wanted = (port for spec in specs for port in spec.endpoint.ports)
-        return taken_ports(self._reader, stack.id, wanted, {*names, *self._pruned})
+        return taken_ports(self._reader, stack.id, wanted, {*names, *pruned})
 
     @cached_property
     def _reserved(self) -> dict[tuple[int, int], str]:
@@ -93,8 +97,10 @@ class PortCheck:
                 raise FailedPrecondition(what, f"{subject} is reserved for {use}", "publish another port")
             if is_stopped and not starts:
                 continue
-            if other := self._reader.get(Service, self._taken.owner_of(port, current.id if current else "")):
-                raise _port_conflict(what, subject, port, other)
+            own_id = current.id if current else ""
+            if other := self._reader.get(Service, self._taken.owner_of(port, own_id)):
+                after_pruning = self._taken_without({*self._pruned, other.spec.annotations.name})
+                raise _port_conflict(what, subject, port, other, can_prune=not after_pruning.owner_of(port, own_id))
         for port in spec.endpoint.ports:
             if port.range_last:
                 self._check_range(port, what)
@@ -107,14 +113,17 @@ class PortCheck:
                 raise FailedPrecondition(what, f"port {number} is reserved for {use}", "publish another range")
 
 
-def _port_conflict(what: str, subject: str, port: PortConfig, owner: Service) -> FailedPrecondition:
+def _port_conflict(what: str, subject: str, port: PortConfig, owner: Service, *, can_prune: bool) -> FailedPrecondition:
     why = f"{subject} is published by {mention(owner.spec)}"
-    advice = f"publish another port, or remove {owner.spec.annotations.name} first"
+    name = owner.spec.annotations.name
+    advice = f"publish another port, or remove {name} first"
     if owner.pending_delete:
         why += " (which is being removed)"
     elif host_port_of(port) in map(host_port_of, ports_among(owner.routes_and_ports)):
         why += " until its release has ended"
         advice = "publish another port, or wait for that release"
+    elif can_prune:
+        advice = f"publish another port, or deploy with --prune if {name} is no longer in the file"
     return FailedPrecondition(what, why, advice)
 
 
