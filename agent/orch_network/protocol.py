@@ -242,13 +242,10 @@ class Service(Value, frozen=True):
     def backends(self) -> tuple[Endpoint, ...]:
         """The tasks that receive the traffic for the service's name, which are normally its healthy endpoints.
 
-        While no task is healthy, they are the starting tasks whose hostname is the service's name or one of its
-        aliases. The peers of such a task know no other name by which to reach it.
+        While no task is healthy, they are the starting tasks. Such a task may become healthy only after a peer, or a
+        job that initialises it, has connected by that name.
         """
-        if self.endpoints:
-            return self.endpoints
-        names = {name.lower() for name in (self.name, *self.aliases)}
-        return tuple(task for task in self.starting if not names.isdisjoint(map(str.lower, task.aliases)))
+        return self.endpoints or self.starting
 
 
 def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:

@@ -224,7 +224,7 @@ class DnsServer:
                 return None
             records = Records(message.TYPE_PTR, [message.encode_name(name) for name in names], limits.DNS_TTL_S)
             return _LocalAnswer(message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local")
-        addresses = zone.lookup(view.zones, query.name, view.stack_id)
+        addresses = zone.lookup(view.zones, query.name, view.stack_id, view.task_id)
         if addresses is None:
             return self._answer_srv(view, query, limit) if query.name.startswith("_") else None
         wants_ipv6 = query.kind == message.TYPE_AAAA or (query.kind == message.TYPE_ANY and not addresses.ipv4)

@@ -2,7 +2,7 @@
 
 A service called ``web`` has these names::
 
-    web, and its aliases    the VIP, or all endpoints in dnsrr mode
+    web, and its aliases    the VIP, or the same as tasks.web in dnsrr mode
     tasks.web               all endpoints, or the starting tasks while there is none
     2.web                   the endpoint in slot 2
     HOSTNAME                the endpoint with that alias
@@ -10,6 +10,7 @@ A service called ``web`` has these names::
     _80._tcp.web            an SRV record per endpoint; also _http._tcp.web if the port has that name
 
 The names of a slot and of a task resolve before the task is healthy, unless a healthy task has the same name.
+A service's only replica resolves the service's name to its own address, as a container does under Docker Compose.
 
 A name is looked up in three scopes, and the first scope that has the name supplies the whole answer: the services of
 the asking task's own stack, then all services that are not guests, and then the guests. A guest is a service on a
@@ -91,11 +92,26 @@ class _Records:
     @cached_property
     def tasks(self) -> Addresses:
         """The answer for ``tasks.NAME``. A clustered application may need it before it can become ready."""
-        return _merge(map(_addresses_of, self.service.endpoints or self.service.starting))
+        return _merge(map(_addresses_of, self.service.backends))
 
     @cached_property
-    def balanced(self) -> Addresses:
-        return self.vips if any(self.vips) else _merge(map(_addresses_of, self.service.backends))
+    def _only_replica(self) -> dict[str, Addresses]:
+        """The addresses of the service's tasks by task ID if all of them are in one slot, and otherwise nothing."""
+        tasks = (*self.service.endpoints, *self.service.starting)
+        slots = {task.slot for task in tasks}
+        if len(slots) > 1 or 0 in slots:
+            return {}
+        return {task.task_id: _addresses_of(task) for task in tasks}
+
+    def answer_for(self, task_id: str) -> Addresses:
+        """Returns the addresses to which the service's name resolves for the task that asks.
+
+        The only replica gets its own address. It cannot bind to the VIP, and during an update the VIP would lead its
+        health check to the task that it replaces.
+        """
+        if task_id in self._only_replica:
+            return self._only_replica[task_id]
+        return self.vips if any(self.vips) else self.tasks
 
     @cached_property
     def guest_names(self) -> frozenset[str]:
@@ -198,12 +214,12 @@ class Zone:
                 return _Match(key, found)
         return _Match(name, [])
 
-    def _addresses(self, key: str, found: list[_Records]) -> Iterator[Addresses]:
+    def _addresses(self, key: str, found: list[_Records], task_id: str) -> Iterator[Addresses]:
         endpoints = self._endpoints(key)
         for records in found:
             # Services often use their own name as the hostname, and it must still resolve to the service.
             if key in records.names:
-                yield records.balanced
+                yield records.answer_for(task_id)
             elif key.removeprefix("tasks.") in records.names:
                 yield records.tasks
             else:
@@ -236,13 +252,13 @@ class Zone:
         slot, _, service_name = name.partition(".")
         return slot.isdecimal() and bool(self._find(self._named, service_name, scope).services)
 
-    def lookup(self, name: str, scope: str = _MEMBERS) -> Addresses | None:
+    def lookup(self, name: str, scope: str = _MEMBERS, task_id: str = "") -> Addresses | None:
         """Resolves a lower-case DNS name among this network's services in ``scope``. Returns None for an unknown name.
 
-        The name of a slot without a task is known, but has no addresses.
+        ``task_id`` is the task that asks. The name of a slot without a task is known, but has no addresses.
         """
         found = self._find(self._owners, name, scope)
-        matches = list(self._addresses(found.key, found.services))
+        matches = list(self._addresses(found.key, found.services, task_id))
         if not matches:
             # The name of a slot without a task gets an empty answer instead of being forwarded, because clients might
             # cache an upstream server's negative answer for a day.
@@ -385,7 +401,7 @@ def _closest(zones: Sequence[Zone], name: str, scope: str) -> Sequence[Zone]:
     return [zone for zone in zones if zone.has_exactly(name, scope)] or zones
 
 
-def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | None:
+def lookup(zones: Sequence[Zone], name: str, stack_id: str = "", task_id: str = "") -> Addresses | None:
     """Resolves a DNS name across the zones of a task's networks, and returns the addresses or None if it is unknown.
 
     Services in the task's own stack, ``stack_id``, take precedence over services of the same name in other stacks.
@@ -393,7 +409,7 @@ def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | 
     matches: Addresses | None = None
     scope = _scope(zones, name, stack_id)
     for zone in _closest(zones, name, scope):
-        addresses = zone.lookup(name, scope)
+        addresses = zone.lookup(name, scope, task_id)
         if addresses is not None:
             matches = addresses if matches is None else _merge((matches, addresses))
     return matches

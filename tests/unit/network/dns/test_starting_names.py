@@ -1,4 +1,4 @@
-"""Members of a quorum find each other before they are healthy, while balanced names wait."""
+"""Members of a quorum find each other before they are healthy, and a service's name prefers healthy tasks."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def zone_of(service: Service) -> zone.Zone:
     return records
 
 
-def resolve(service: Service, name: str) -> list[str] | None:
-    found = zone.lookup([zone_of(service)], name)
+def resolve(service: Service, name: str, asking: str = "") -> list[str] | None:
+    found = zone.lookup([zone_of(service)], name, task_id=asking)
     return None if found is None else [socket.inet_ntoa(address) for address in found.ipv4]
 
 
@@ -39,11 +39,18 @@ def test_own_names_resolve_at_once(name: str) -> None:
     assert zone_of(STARTING).reverse(socket.inet_aton(NEW)) == ("1.shop_db.net",)
 
 
-def test_balanced_names_wait() -> None:
-    """No client of the service is sent to a task that is not healthy."""
-    assert resolve(replace(STARTING, vip=""), "db") == []
+def test_a_service_is_reachable_while_none_of_its_tasks_is_healthy() -> None:
+    """A task may become healthy only after another service has connected to it, as it can under Compose."""
+    assert (resolve(STARTING, "db"), backends(STARTING)) == ([VIP], {NEW})
+    assert resolve(replace(STARTING, vip=""), "db") == [NEW]
     assert zone.srv_targets([zone_of(STARTING)], "_80._tcp.db") == ()
-    assert not backends(STARTING)
+
+
+def test_a_starting_task_gets_no_clients_while_another_is_healthy() -> None:
+    """An update or a new replica sends no client to a task that is not ready."""
+    both = replace(STARTING, endpoints=(Endpoint("old", 1, OLD),))
+    assert backends(both) == {OLD}
+    assert resolve(replace(both, vip=""), "db") == [OLD]
 
 
 def test_peers_find_each_other_before_any_is_ready() -> None:
@@ -59,12 +66,25 @@ def test_a_healthy_task_keeps_the_names_that_it_shares() -> None:
     assert resolve(both, "shop_db.1.new") == [NEW]
 
 
-def test_a_hostname_that_is_the_services_name_leads_to_the_task() -> None:
-    """The name keeps its VIP, which falls back on starting tasks only while none is healthy."""
-    named = replace(STARTING, starting=(Endpoint("new", 1, NEW, ("DB",)),))
-    assert (resolve(named, "db"), backends(named)) == ([VIP], {NEW})
-    assert resolve(replace(named, vip=""), "db") == [NEW]
-    assert backends(replace(named, endpoints=(Endpoint("old", 1, OLD, ("db",)),))) == {OLD}
+def test_a_hostname_that_is_the_services_name_keeps_the_vip() -> None:
+    """Clients that resolve the name only once must not be tied to one task."""
+    assert resolve(replace(STARTING, starting=(Endpoint("new", 1, NEW, ("DB",)),)), "db") == [VIP]
+
+
+@pytest.mark.parametrize("name", ["db", "shop_db", "db.net"])
+def test_the_only_replica_is_its_own_service(name: str) -> None:
+    """A server can bind to its name, and a health check that uses the name does not test the previous release."""
+    both = replace(STARTING, endpoints=(Endpoint("old", 1, OLD),))
+    assert resolve(both, name, asking="new") == [NEW]
+    assert resolve(both, name, asking="old") == [OLD]
+    assert resolve(both, name, asking="client") == [VIP]
+
+
+@pytest.mark.parametrize(("own_slot", "other_slot"), [(1, 2), (0, 0)])
+def test_one_of_several_replicas_finds_the_others(own_slot: int, other_slot: int) -> None:
+    """A member that joins its peers by the service's name must not start a cluster of its own."""
+    tasks = {"starting": (Endpoint("new", own_slot, NEW),), "endpoints": (Endpoint("old", other_slot, OLD),)}
+    assert resolve(replace(STARTING, **tasks), "db", asking="new") == [VIP]
 
 
 def test_an_empty_slot_is_not_looked_up_outside() -> None:
