@@ -18,9 +18,12 @@ from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, node_nam
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import DIRECTORY_LABEL
+from orch_model.services.exclusive_resources import written_mounts
 from orch_model.services.update_defaults import as_written
 from orch_model.volumes.anonymous import covered_paths, mount_path
 from orch_model.volumes.drivers import stores_data_on_node
+from orch_model.volumes.policies import record_name
+from orch_model.volumes.protection import is_protected, protection_noun
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Service, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
@@ -98,6 +101,28 @@ def anonymous_volume_warnings(
         )
     yield from _left_data_warnings(reader, spec, paths)
     yield from _kept_data_warnings(reader, request, spec, paths)
+
+
+def misplaced_volume_warnings(stack: StackSpec, spec: ServiceSpec, images: ImageVolumes) -> Iterator[str]:
+    """Yields a warning if a service's backup or standby misses the directories in which its image keeps data.
+
+    The usual cause is a volume at the wrong path, as when PostgreSQL 18 moved its data directory. There is no warning
+    if the service mounts anything at one of those directories, because the others then tend to be unimportant.
+    """
+    container = spec.task.container
+    declared = set(map(mount_path, images.get(container.image_digest) or images.get(container.image, ())))
+    targets = {mount_path(mount.target) for mount in container.mounts}
+    if not declared or declared & targets or not keeps_anonymous_volumes(spec):
+        return
+    protected = {volume.annotations.name: volume for volume in stack.volumes if is_protected(volume)}
+    for mount in written_mounts(container):
+        if volume := protected.get(record_name(mount.source)):
+            yield (
+                f"volume {mount.source} has {protection_noun(volume)}, but service {spec.annotations.name} mounts it "
+                f"at {mount.target}, whereas its image keeps data in {', '.join(sorted(declared))}. That data goes to "
+                "an anonymous volume, which has no backup or standby; mount a named volume there"
+            )
+            return
 
 
 def _kept_data_warnings(

@@ -31,6 +31,7 @@ from orch_manager.stacks.anonymous_volumes import (
     anonymous_paths,
     anonymous_volume_warnings,
     compose_difference,
+    misplaced_volume_warnings,
     reclaimed_copies,
     renewed_copies,
 )
@@ -213,6 +214,7 @@ class DeploymentPlanner:
         if paths:
             self._result.changes[-1].compose_differences.append(compose_difference(spec, paths))
         self._result.warnings += anonymous_volume_warnings(self._reader, self._request, spec, paths)
+        self._result.warnings += misplaced_volume_warnings(self._spec, spec, self._image_volumes)
 
     def _wait_for_migrations(self) -> None:
         """Makes the written services wait for the migrations that are still running, and says so in the plan."""

@@ -39,6 +39,8 @@ def images_to_read(reader: StoreReader, specs: Sequence[ServiceSpec], pins: Mapp
             for current in stored:
                 for old in (current.spec.task.container, *outgoing_containers(reader, current)):
                     images.setdefault(old.image_digest, "")
+        elif digest in running and container.mounts and any(service.has_anonymous_volumes for service in stored):
+            images.setdefault(digest, "")  # for `misplaced_volume_warnings`
         elif digest in running or not keeps_anonymous_volumes(spec):
             continue  # The plan knows the anonymous volumes of a running image from their records.
         elif container.image not in pins:

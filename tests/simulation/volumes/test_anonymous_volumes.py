@@ -839,3 +839,28 @@ def test_a_deploy_warns_before_it_leaves_data_behind(change: str) -> None:
 
     others = {"other": {"image": "box", "volumes": ["data:/data"]}}
     simulate(scenario, shop(others=others))
+
+
+@pytest.mark.parametrize(
+    ("mounts", "is_warned"),
+    [
+        (["data:/data/db"], True),
+        (["data:/var/data"], True),
+        (["data:/data/"], False),
+        (["data:/data/db", "/data"], False),
+    ],
+)
+def test_a_deploy_warns_if_a_backup_misses_the_data_of_an_image(mounts: list[str], *, is_warned: bool) -> None:
+    """The volume is mounted at the wrong path. It may get its backup in the first deploy or in a later one."""
+
+    async def scenario(cluster: Cluster) -> None:
+        cluster.behaviour.image_volumes["mongo"] = ("/data", "/config")
+        spec = shop(image="mongo", volumes=mounts)
+        protected = copy_of(spec)
+        protected.volumes[0].standby_ms = 60_000
+        for _ in range(2):
+            plan = await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=protected))
+            assert ("its image keeps data in /config, /data" in " ".join(plan.warnings)) == is_warned
+            assert "its image keeps data" not in await apply(cluster, spec)
+
+    simulate(scenario, shop(image="box"))
