@@ -758,7 +758,7 @@ class LocalVolume(_message.Message):
 
     @_builtins.property
     def needed_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The tasks that mount this copy, and the replicas of existing services that it belongs to."""
+        """The tasks that mount this copy, and the replicas that it belongs to if their services still mount it."""
 
     def __init__(
         self,

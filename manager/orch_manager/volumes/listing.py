@@ -14,13 +14,16 @@ from orch_manager.state.volumes.copies import (
     copy_on,
     node_name,
     replica_names,
+    volume_sources,
 )
 from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
 from orch_model.nodes import disk_failure
+from orch_model.services.revisions import has_fallback
 from orch_model.volumes.drivers import LOCAL, redact
 from orch_model.volumes.operations import ACTIVITIES
+from orch_model.volumes.policies import SLOT, record_name, slot_patterns
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.control_pb2 import FailoverTrouble, NodeResponse
 from orch_proto.node_pb2 import LocalVolume
@@ -54,10 +57,22 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     )
     volume.activity = ACTIVITIES[operations[0].kind] if operations else ""
     volume.replicas[:] = replica_names(copy.replicas)
-    live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]
+    live = [entry for entry in copy.replicas if _is_needed_by(reader, copy, entry.service_name)]
     # Strip the task's ID, leaving SERVICE.SLOT. A global task has its node's ID as its slot.
     running = {task.rpartition(".")[0] for task in volume.used_by}
     volume.needed_by[:] = sorted({*volume.used_by, *(name for name in replica_names(live) if name not in running)})
+
+
+def _is_needed_by(reader: StoreReader, copy: VolumeCopy, service_name: str) -> bool:
+    """Returns whether a service that once mounted a copy still exists, and has not replaced it with another volume."""
+    names = {copy.volume, *slot_patterns(copy.volume)}
+    for service in reader.find(Service, name=service_name):
+        specs = [service.spec, service.previous.spec] if has_fallback(service) else [service.spec]
+        sources = {record_name(source) for spec in specs for source in volume_sources(spec.task)}
+        # A name with other placeholders than the slot may expand to this volume's.
+        has_template = any("{{" in source.replace(SLOT, "") for source in sources)
+        return bool(copy.anonymous_path or sources & names or has_template)
+    return False
 
 
 def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked: Sequence[Node], name: str) -> None:

@@ -19,8 +19,9 @@ from orch_manager.state.volumes.copies import (
     record_created,
     record_restored,
 )
+from orch_manager.volumes.listing import describe
 from orch_proto import control_pb2 as control
-from orch_proto.node_pb2 import NodeCall, VolumeListCall
+from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_VOLUME_COPY
@@ -335,3 +336,15 @@ async def test_a_renamed_global_service_waits_on_each_node(cluster: SimulatedClu
     assert (task.node_id, task.status.unschedulable) == ("node2", False)
     assert task.status.message.endswith("the previous task is still stopping")
     await cluster.converge()
+
+
+@simulated
+async def test_a_listing_shows_a_replaced_volume_as_unused(cluster: SimulatedCluster) -> None:
+    """The volume keeps its data for a rollback, after which the other volume is the unused one."""
+    for volume in ("new", "data"):
+        await deploy(cluster, database(volume=volume, on="node2"))
+        await asyncio.sleep(60)
+        listed = [LocalVolume(name="data"), LocalVolume(name="new")]
+        for each in listed:
+            describe(cluster.store, "node2", each)
+        assert {each.name: each.needed_by for each in listed if each.needed_by} == {volume: ["shop_db.1"]}
