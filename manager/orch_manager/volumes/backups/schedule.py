@@ -68,6 +68,8 @@ def due_now(stored: BackupRecord, now_ms: int) -> BackupRecord:
 def succeeded(stored: BackupRecord, saved: SavedBackup, policy: BackupPolicy | None, now_ms: int) -> BackupRecord:
     """Returns a copy of a record that has `saved` as its last backup, no failure, and the time of its next backup."""
     record = copy_of(stored)
+    if not stored.HasField("last"):
+        record.due_at_unix_ms = 0  # A manual backup is the first one, even if that became due while it ran.
     record.last.CopyFrom(saved)
     record.last.ClearField("image_ids")  # there may be thousands, and only a restore needs them
     record.last.ClearField("base_images")

@@ -30,6 +30,13 @@ def test_a_failover_makes_the_next_backup_due() -> None:
     assert schedule.succeeded(record, saved, DAILY, DAY + 2 * HOUR).due_at_unix_ms == 2 * DAY
 
 
+def test_a_manual_backup_replaces_the_first_scheduled_one() -> None:
+    """It starts just after the deploy, and the first scheduled backup becomes due while it runs."""
+    record = schedule.planned(BackupRecord(), DAILY, DAY)
+    saved = SavedBackup(time_unix_ms=record.due_at_unix_ms - 1)
+    assert schedule.succeeded(record, saved, DAILY, record.due_at_unix_ms + 1).due_at_unix_ms == 2 * DAY
+
+
 def test_a_wrong_clock_does_not_end_the_backups() -> None:
     """The last one may be from next year."""
     record = schedule.planned(BackupRecord(last={"time_unix_ms": 400 * DAY}), DAILY, 400 * DAY)
