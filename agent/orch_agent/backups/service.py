@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import tempfile
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -21,7 +20,7 @@ from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import CLUSTER
 from orch_agent.image_jobs import messages as jobs
-from orch_agent.image_jobs.jobs import ImageWorkers
+from orch_agent.image_jobs.jobs import ImageWorkers, temporary_archive
 from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
 from orch_agent.volumes.space import require_space
 from orch_images.catalog import ImageCatalog
@@ -127,15 +126,11 @@ class BackupCalls:
     async def _save_image(self, step: _Step) -> SavedBackup:
         image_id = _only(step.call.description.image_ids)
         image = await run_for_client("backups", partial(self._images.resolve, image_id))
-        with self._archive() as archive:
+        async with temporary_archive(self._scratch, "backup-") as archive:
             require_space(archive.fileno(), image.size_bytes)
             work = jobs.Save([image_id], leave_out=[], with_origins=True)
             await self._workers.save(work, CLUSTER, lambda data: asyncio.to_thread(archive.write, data))
             return await step.repository.save_file(archive, step.begin_saving(archive.seek(0, os.SEEK_END)))
-
-    def _archive(self) -> IO[bytes]:
-        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return tempfile.TemporaryFile(dir=self._scratch, prefix="backup-")
 
 
 async def _receive_state(client: ClientStream, frames: CallerFrames, file: IO[bytes]) -> None:

@@ -6,7 +6,6 @@ The images are loaded before the manager starts. Otherwise tasks would use up th
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -18,7 +17,7 @@ from orch_agent.daemon.options import DaemonOptions
 from orch_agent.errors import RelayFailed
 from orch_agent.helpers.owners import CLUSTER
 from orch_agent.image_jobs import messages as jobs
-from orch_agent.image_jobs.jobs import ImageWorkers, append_to_archive
+from orch_agent.image_jobs.jobs import ImageWorkers, append_to_archive, temporary_archive
 from orch_images.catalog import ImageCatalog
 from orch_images.errors import ImageError
 from orch_model.backups.repositories import IMAGES, unlocked
@@ -118,9 +117,8 @@ class TargetReader:
             await asyncio.wait([loading])
 
     async def _load(self, repository: ResticRepository, backup_id: str, image_id: str) -> None:
-        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         await self._workers.prepare()
-        with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="restore-") as archive:
+        async with temporary_archive(self._scratch, "restore-") as archive:
             await repository.read_file(backup_id, partial(append_to_archive, archive))
             work = jobs.Accept(image_id, reference="", tagged_at_unix_ms=0)
             await self._workers.run(work, CLUSTER, archive=archive.name)
