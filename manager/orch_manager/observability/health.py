@@ -6,17 +6,25 @@ linearizable reads need one.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NoReturn
 
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio  # type: ignore[attr-defined]  # the stubs leave it out
 
 from orch_manager.forwarding.leader import LeaderTracker
+from orch_rpc.errors import Unimplemented
 
 CONTROL: Final = "orch.v1.Control"
 _SERVING: Final = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+class _Servicer(health_aio.HealthServicer):  # type: ignore[misc]
+    """The library's servicer lacks ``List``, and the error that it raises for that call would be logged as a bug."""
+
+    async def List(self, _request: object, _context: object) -> NoReturn:  # noqa: N802 -- the name of the call
+        raise Unimplemented("cannot list the health of all services", "orch does not offer this call", "call Check")
 
 
 class Health:
@@ -30,7 +38,7 @@ class Health:
     def __init__(self, leader: LeaderTracker, schema_service: str) -> None:
         self._schema_service = schema_service
         self._leader = leader
-        self._servicer = health_aio.HealthServicer()
+        self._servicer = _Servicer()
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Registers the gRPC health service with a server."""

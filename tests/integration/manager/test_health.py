@@ -39,6 +39,10 @@ def test_control_api_is_unhealthy_without_leader(tmp_path: Path) -> None:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await query(cluster.nodes[0], "nothing")
             assert caught.value.code() is grpc.StatusCode.NOT_FOUND
+            async with unix_channel(cluster.nodes[0].socket) as channel:
+                with pytest.raises(grpc.aio.AioRpcError) as caught:
+                    await channel.unary_unary("/grpc.health.v1.Health/List")(b"", timeout=10)
+            assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
             left, *lost = cluster.nodes
             for node in lost:
                 await node.stop(signal.SIGKILL)
