@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import base64
 import json
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -97,11 +98,21 @@ def _mapping_lines(fields: dict[str, object], depth: int, *, is_verbatim: bool =
         label = (key if is_verbatim else key.replace("_", " ")) + ":"
         if isinstance(item, dict):
             lines += [indent + label, *_mapping_lines(item, depth + 1, is_verbatim=key in _MAPS)]
+        elif key == "data" and not is_verbatim and (text := _decoded_text(str(item))):
+            lines += [indent + label, *(f"{indent}  {line}" for line in text.splitlines())]
         elif isinstance(item, list):
             lines += [indent + label, *_list_lines(item, depth + 1)]
         else:
             lines.append(f"{indent}{label:<{width + 1}} {item}".rstrip())
     return lines
+
+
+def _decoded_text(encoded: str) -> str:
+    """Returns a config's content, which JSON has in base64, or "" if the content is not text."""
+    try:
+        return base64.b64decode(encoded, validate=True).decode()
+    except ValueError:
+        return ""
 
 
 def _list_lines(items: list[object], depth: int) -> list[str]:

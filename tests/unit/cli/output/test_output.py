@@ -290,6 +290,12 @@ def test_pretty_resources_are_in_cpus_and_rounded(capsys: pytest.CaptureFixture[
     assert capsys.readouterr().out.split() == ["cpus:", "2", "memory:", "23.54GiB", "shm:", "1500M"]
 
 
+def test_pretty_shows_the_text_of_a_config(capsys: pytest.CaptureFixture[str]) -> None:
+    """Binary content stays in base64, and a label is never decoded."""
+    print_values([{"data": "YQpiCg=="}, {"data": "/w==", "labels": {"data": "YQ=="}}], pretty=True)
+    assert capsys.readouterr().out == "data:\n  a\n  b\n\ndata: /w==\nlabels:\n  data: YQ==\n"
+
+
 def test_an_image_shows_the_digest_that_pulls_it() -> None:
     """The digest is the registry's, not the image's ID. A built image has none."""
     image = ImageSummary(id="sha256:1", references=["web:1", "web@sha256:2", "web@sha256:3", "local:1"])
