@@ -220,9 +220,7 @@ def _canaries(stack: str, services: list[Service], *, force: bool) -> list[Servi
     what = f"cannot promote stack {stack}"
     failing = next(filter(promotion_refusal, services), None)
     if failing and not force:
-        advice = (
-            f"roll back with `orch stack rollback {stack}`, or continue with `orch rollout promote --force {stack}`"
-        )
+        advice = f"roll back with `orch rollback {stack}`, or continue with `orch rollout promote --force {stack}`"
         raise orch.FailedPrecondition(what, f"{name_of(failing)}: {promotion_refusal(failing)}", advice)
     main_services = (service for service in services if not service.rollout.rolls_with_pod)
     canaries = [service for service in main_services if awaits_promotion(service) or promotion_refusal(service)]

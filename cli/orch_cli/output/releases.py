@@ -82,4 +82,4 @@ def rollback_advice(deployment: orch.Deployment) -> str:
     """Returns a sentence with the command that rolls a stack back to its last successful release."""
     number = deployment.last_successful_release
     hint = "" if deployment.is_atomic else ", as --atomic would"
-    return f"To return the whole stack to release {number}{hint}: orch stack rollback {deployment.name} --to {number}"
+    return f"To return the whole stack to release {number}{hint}: orch rollback {deployment.name} --to {number}"

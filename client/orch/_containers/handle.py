@@ -294,5 +294,5 @@ def _release_advice(service: Service) -> str:
     """
     name = service.spec.annotations.name
     if service.rollout.phase == ROLLOUT_PHASE_FAILED or is_paused_by_failure(service):
-        return f"for the stable revision, first run: orch service rollback {name}"
+        return f"for the stable revision, first run: orch rollback {name}"
     return f"to see the progress of its rollout, run: orch explain {name}"

@@ -347,7 +347,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 f"failed to deploy release {release.number}",
                 f"{release.author or 'somebody'} deployed it, and {cause.name} does not work",
                 f"Correct the stack file and deploy it again, or return to release {earlier}.",
-                f"orch stack rollback {quote(name)}",
+                f"orch rollback {quote(name)}",
                 repair=Repair(RepairKind.ROLL_BACK_STACK, name),
                 since_unix_ms=release.deployed_at_unix_ms,
                 caused_by=cause.key,

@@ -99,7 +99,7 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
         has_outside_cause = bool(caused_by) and not by_key[caused_by].is_about("service", name)
         repair = None
         if _follows_release(service, worst) and not has_outside_cause:
-            advice += f" It began after an update, which `orch service rollback {quote(name)}` undoes."
+            advice += f" It began after an update, which `orch rollback {quote(name)}` undoes."
             repair = Repair(RepairKind.ROLL_BACK_SERVICE, name)
         is_critical = worst.error_percent >= defaults.ROUTE_CRITICAL_PERCENT and not is_stopped(service)
         problem = ClusterProblem(

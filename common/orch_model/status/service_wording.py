@@ -184,7 +184,7 @@ def failed_migration(snapshot: Snapshot, service: Service, failed: Finding) -> F
     return replace(
         failed,
         advice="Fix the cause and deploy again, or roll back the whole stack.",
-        command=f"orch stack rollback {stack}",
+        command=f"orch rollback {stack}",
         repair=Repair(RepairKind.ROLL_BACK_STACK, stack),
     )
 
@@ -349,7 +349,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     # After a failure, resuming would spread the failure, so that command is only mentioned in the advice.
     if should_roll_back:
         advice = f"Roll back, or deploy a corrected revision. `{command}` continues despite the failure."
-        command = f"orch service rollback {_name(service)}"
+        command = f"orch rollback {_name(service)}"
     elif caused_by:
         advice = f"Deploy a corrected revision. `{command}` continues despite the failure."
         command = ""
@@ -374,7 +374,7 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
         "has a new revision that will not start",
         f"it {service.rollout.wait.message}",
         "Roll back the rest of the release, or deploy a corrected one.",
-        f"orch stack rollback {stack}" if stack else "",
+        f"orch rollback {stack}" if stack else "",
         since_unix_ms=service.rollout.wait.since_unix_ms,
         caused_by=caused_by,
         repair=Repair(RepairKind.ROLL_BACK_STACK, stack) if stack else None,
@@ -389,9 +389,7 @@ def failing_requests(service: Service) -> Finding:
         "has a canary that fails requests" if has_canary(service) else "has a new revision that fails requests",
         request_failure(service),
         "Roll back, or deploy a corrected revision.",
-        f"orch stack rollback {stack}"
-        if service.rollout.evaluation.old_service_id
-        else f"orch service rollback {_name(service)}",
+        f"orch rollback {stack}" if service.rollout.evaluation.old_service_id else f"orch rollback {_name(service)}",
         repair=Repair(RepairKind.ROLL_BACK_STACK, stack)
         if service.rollout.evaluation.old_service_id
         else _rollback(service),
@@ -412,7 +410,7 @@ def unless_it_undoes_a_rollback(snapshot: Snapshot, service: Service, finding: F
     name = stack.annotations.name
     advice = (
         f"The rollback to release {stack.current.restored_release} does not work. Deploy a corrected release, "
-        f"or choose another with `orch stack rollback {name} --to RELEASE`."
+        f"or choose another with `orch rollback {name} --to RELEASE`."
     )
     return replace(finding, advice=advice, command=f"orch stack history {name}", repair=None)
 

@@ -152,7 +152,7 @@ def _check_references_exist(transaction: Transaction, service: Service, restored
     if missing := missing_references(transaction, restored):
         reason = f"its previous revision uses what has since been removed: {', '.join(missing)}"
         stack = transaction.get(Stack, service.stack_id)
-        advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
+        advice = f"roll back its stack: orch rollback {name_of(stack)}" if stack else "update it instead"
         raise FailedPrecondition(what, reason, advice)
 
 

@@ -176,7 +176,7 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
         if keeps_sidecar_target(mate) and pod_revision(mate.previous) != pod_revision(service.previous):
             stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)
             reason = f"{name_of(mate)}, which is in its pod, has changed since"
-            advice = f"roll back its stack: orch stack rollback {stack}" if stack else "update it instead"
+            advice = f"roll back its stack: orch rollback {stack}" if stack else "update it instead"
             raise FailedPrecondition(what, reason, advice)
         restored.append(Member(rollback_spec(mate, f"{what} with {name_of(mate)}", force=True), mate))
     return restored

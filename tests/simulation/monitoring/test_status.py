@@ -117,7 +117,7 @@ def test_a_paused_update_and_a_waiting_service_follow_from_the_failure() -> None
             (cause,) = (each for each in found.values() if not each.caused_by)
             assert (cause.name, cause.severity) == ("shop_web", Severity.WARNING)
             assert found["service/shop_web/update"].repair == Repair(RepairKind.ROLL_BACK_SERVICE, "shop_web")
-            assert found["service/shop_web/update"].command == "orch service rollback shop_web"
+            assert found["service/shop_web/update"].command == "orch rollback shop_web"
             assert found["service/shop_front/dependency"].caused_by == cause.key
 
     run(scenario())

@@ -175,7 +175,7 @@ def test_prune_removes_secrets_configs_and_networks() -> None:
             await cluster.deploy(shop())
             assert cluster.counts() == [1, 2, 2]
             assert all(map(is_obsolete, (*cluster.store.all(Secret), *cluster.store.all(Config))))  # type: ignore[arg-type]
-            with pytest.raises(FailedPrecondition, match=r"(?s)removed: network.*orch stack rollback shop"):
+            with pytest.raises(FailedPrecondition, match=r"(?s)removed: network.*orch rollback shop"):
                 await cluster.roll_back()
             for number in range(10):
                 await cluster.deploy(shop(f'task {{container {{env: "V={number}"}}}}'))

@@ -179,7 +179,7 @@ def test_a_release_that_continues_has_still_failed() -> None:
         assert (site.serving, site.phase) == ({"bad": 3}, objects.ROLLOUT_PHASE_FAILED)
         last = await last_progress(client(site.cluster).services.wait("shop_web"))
         assert last.services[0].state == "failed"
-        assert problems(site.cluster)["service/shop_web/update"].command == "orch service rollback shop_web"
+        assert problems(site.cluster)["service/shop_web/update"].command == "orch rollback shop_web"
         await site.release("bad", 10)
         assert site.phase == objects.ROLLOUT_PHASE_FAILED, "the same file again proves nothing"
         await site.cluster.roll_back()

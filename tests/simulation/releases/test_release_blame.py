@@ -101,7 +101,7 @@ def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
             await client(cluster).services.rollback("shop_web")
             await asyncio.sleep(10)
             assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_ROLLED_BACK
-            assert [each.command for each in problems(cluster).values()] == ["orch stack rollback shop"]
+            assert [each.command for each in problems(cluster).values()] == ["orch rollback shop"]
             assert [each.repair for each in problems(cluster).values()] == [Repair(RepairKind.ROLL_BACK_STACK, "shop")]
             assert (await client(cluster).stacks.rollback("shop")).restored_release == 1
             await asyncio.sleep(10)
@@ -129,6 +129,6 @@ def test_a_container_like_a_failing_release_says_so() -> None:
             assert "rollback" not in notices[0].advice, "nothing has failed yet"
             await asyncio.sleep(10)
             await connected.containers.like("shop_web")
-            assert "orch service rollback shop_web" in notices[1].advice
+            assert "orch rollback shop_web" in notices[1].advice
 
     run(scenario())

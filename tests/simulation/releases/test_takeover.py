@@ -32,7 +32,7 @@ async def test_a_failed_new_revision_leaves_the_slot_to_the_old_task(world: Pods
         await asyncio.sleep(120)
         assert (set(world.processes), world.facts.started) == (before, [])
         [problem] = await world.api.cluster.status("shop")
-        assert problem.command == "orch service rollback shop_web"
+        assert problem.command == "orch rollback shop_web"
         assert problem.task_id, "the status must still show the crash"
 
 

@@ -132,10 +132,10 @@ def test_a_route_failure_ends_with_what_has_failed(repair: str) -> None:
         await asyncio.sleep(60)
         visit(cluster, 10, 10)
         await asyncio.sleep(40)
-        assert "orch service rollback shop_web" in problems(cluster)[KEY].advice
+        assert "orch rollback shop_web" in problems(cluster)[KEY].advice
         if repair == "port":  # a change that is no repair leaves the advice
             await cluster.apply(shop(ROUTE.replace("80", '80 access_rules {allow_ips: "192.0.2.0/24"}') + program))
-            assert "orch service rollback shop_web" in problems(cluster)[KEY].advice
+            assert "orch rollback shop_web" in problems(cluster)[KEY].advice
         visit(cluster, 0)
         if repair == "rollback":
             await request(cluster, rollback=True)

@@ -226,11 +226,11 @@ class FollowAdvice(Operation):
 
     async def run(self, world: World) -> Result:
         known = {
-            f"orch service rollback {world.site}": RollBackService(),
+            f"orch rollback {world.site}": RollBackService(),
             f"orch rollout resume {world.site}": Resume(),
         }
         for problem in await world.api.cluster.status("shop"):
-            rollback = re.fullmatch(r"orch stack rollback shop(?: --to (\d+))?", problem.command)
+            rollback = re.fullmatch(r"orch rollback shop(?: --to (\d+))?", problem.command)
             operation = RollBackStack(int(rollback[1] or 0)) if rollback else known.get(problem.command)
             if operation:
                 return replace(await operation.attempt(world), problem=problem.key, advised=operation)

@@ -313,7 +313,7 @@ def test_a_rollback_is_advised_only_if_it_would_change_something(
     fake = RollsItselfBack(on_apply=all_run)
     fake.left = left
     result = run(tmp_path, fake, "deploy", "FILE")
-    assert (result.status, "as --atomic would: orch stack rollback" in result.err) == (3, bool(left))
+    assert (result.status, "as --atomic would: orch rollback" in result.err) == (3, bool(left))
 
 
 def test_service_commands_read_the_default_monitor(monkeypatch: pytest.MonkeyPatch) -> None:

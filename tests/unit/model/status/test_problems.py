@@ -432,7 +432,7 @@ def test_a_failed_deploy_is_offered_a_rollback_only_to_a_release_that_worked() -
     assert "stack/shop/deploy" not in by_key(snapshot)
     stack.history.add(number=1, phase=objects.ROLLOUT_PHASE_SUCCEEDED, spec={"services": [service.spec]})
     problem = by_key(snapshot)["stack/shop/deploy"]
-    assert (problem.caused_by, problem.command) == ("service/web/crash", "orch stack rollback shop")
+    assert (problem.caused_by, problem.command) == ("service/web/crash", "orch rollback shop")
     stack.current.phase = objects.ROLLOUT_PHASE_PAUSED
     set_update_state(service, types.UPDATE_STATE_PAUSED)
     assert "stack/shop/deploy" in by_key(snapshot)

@@ -189,7 +189,7 @@ def test_errors_follow_from_the_update_that_they_have_failed() -> None:
     snapshot = failing()
     snapshot.services["s"].rollout.evaluation.cause = CAUSE_FAILING_REQUESTS
     requests, update = find_problems(snapshot)
-    assert (requests.caused_by, update.command) == (update.key, "orch service rollback shop_web")
+    assert (requests.caused_by, update.command) == (update.key, "orch rollback shop_web")
 
 
 def test_a_restart_is_advised_only_for_an_application_that_hangs() -> None:

@@ -243,7 +243,7 @@ def test_a_failed_migration_has_one_advice_for_the_whole_stack() -> None:
     snapshot.services["api"].spec.depends_on[0].condition = types.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
     problems = by_key(snapshot)
     assert problems.keys() == {"service/web/failed", "service/api/dependency"}
-    assert problems["service/web/failed"].command == "orch stack rollback shop"
+    assert problems["service/web/failed"].command == "orch rollback shop"
 
 
 def test_every_service_in_a_chain_of_dependencies_is_reported() -> None:
