@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import IO
 
 from msgspec.structs import asdict
@@ -72,12 +72,14 @@ class FileCalls:
                 case "copy_in":
                     await self._copy_in(call.copy_in, root, client)
                 case "export":
-                    await _send_to_client(PackRoot(root.namespace, _added_by_node(root)), owner, client)
+                    with _requiring_layer(root):
+                        await _send_to_client(PackRoot(root.namespace, _added_by_node(root)), owner, client)
                     self._record_event(root.task, "export")
                 case "path_stat":
                     result.path_stat.CopyFrom(await _stat_path(root, call.path_stat.path, owner))
                 case _:
-                    result.changes.extend(await self._list_changes(root, owner))
+                    with _requiring_layer(root):
+                        result.changes.extend(await self._list_changes(root, owner))
         await client.send(calls.RelayOutput(result=result))
 
     async def _list_changes(self, root: ContainerRoot, owner: Owner) -> list[calls.FileChange]:
@@ -115,13 +117,12 @@ class FileCalls:
         except (ValueError, RecursionError) as error:
             raise RelayFailed("INVALID_ARGUMENT", f"the configuration is not valid JSON: {error}") from error
         async with self._roots.open(call.task_id) as root, self._paused(root, is_wanted=call.pause):
-            upper, _, parent = await asyncio.to_thread(self._context.preparer.layers, root.task)
-            directory = os.open(upper, os.O_PATH | os.O_DIRECTORY)
-            try:
+            with _requiring_layer(root), ExitStack() as opened:
+                upper, _, parent = await asyncio.to_thread(self._context.preparer.layers, root.task)
+                directory = os.open(upper, os.O_PATH | os.O_DIRECTORY)
+                opened.callback(os.close, directory)
                 request = PackChanges(directory, _added_by_node(root))
                 await send_archive(request, owner, lambda data: asyncio.to_thread(append_to_archive, file, data))
-            finally:
-                os.close(directory)
             self._record_event(root.task, "commit")
         settings = _settings(root.task, self._context.preparer.node())
         configs: list[dict[str, object]] = [{"config": settings}, {"config": given, "author": call.author}]
@@ -178,6 +179,26 @@ async def _copy_locked(root: ContainerRoot) -> AsyncIterator[None]:
         yield
     finally:
         root.copy_lock.release()
+
+
+@contextmanager
+def _requiring_layer(root: ContainerRoot) -> Iterator[None]:
+    """Fails a block that reads the whole writable layer if the layer was deleted meanwhile.
+
+    The layer of a service's task is deleted when the task ends, so the result may be incomplete even without an error.
+    """
+    try:
+        yield
+    except (FileNotFoundError, RelayFailed):
+        _check_layer_exists(root)
+        raise
+    _check_layer_exists(root)
+
+
+def _check_layer_exists(root: ContainerRoot) -> None:
+    if root.run and root.run.is_finished and not is_standalone(root.task):
+        why = "the task has ended, and its files were deleted with it"
+        raise RelayFailed("FAILED_PRECONDITION", why, "choose a running task from orch ps")
 
 
 def _can_write(run: TaskController) -> bool:

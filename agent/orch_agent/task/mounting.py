@@ -62,7 +62,7 @@ class TaskMounter:
         """
         mounted = await self._mount_images(task)
         mounted.points |= await self._mount_volumes(task, image)
-        mounted.points |= await self._mount_layer(task)
+        mounted.points |= await self.mount_layer(task)
         return mounted
 
     async def unmount(self, task: objects.Task) -> None:
@@ -95,7 +95,7 @@ class TaskMounter:
         layers = await asyncio.to_thread(self._images.use, image, task)
         return await mounts.mount_volumes(task, layers, node=self._node(), points=self._mount_points)
 
-    async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
+    async def mount_layer(self, task: objects.Task) -> dict[str, Path]:
         """Mounts a file system of size `storage_opt.size` to contain the task's writable layer.
 
         Returns its mount point under the key "/", or an empty dict if nothing was mounted. In that case, any size limit

@@ -118,7 +118,7 @@ class TaskPreparer:
         self._images = images
         self.networks = networks
         self._storage = storage
-        self._mounter = mounter
+        self.mounter = mounter
         self._policy = policy
         self._records = records
         self._sockets = sockets
@@ -152,7 +152,7 @@ class TaskPreparer:
             image = await self._images.ensure(task, self._policy.check)
             if is_standalone(task):
                 await self._storage.keep(task, image)
-            mounted = await self._mounter.mount(task, image)
+            mounted = await self.mounter.mount(task, image)
             prepare_files = partial(self._prepare_files, mode=mode, copy_files=helper_copier())
             prepared_files = await run_for_stack(task, prepare_files, task, image, dependencies, mounted)
             self._sockets.open(task)
@@ -186,7 +186,7 @@ class TaskPreparer:
         try:
             self._sockets.close(task.id)
             await run_for_stack(task, self._release_files, task, kept_volumes)
-            await self._mounter.unmount(task)
+            await self.mounter.unmount(task)
         finally:
             self._storage.containers.release(container_key(task), task.id)
 

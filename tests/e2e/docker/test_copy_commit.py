@@ -65,6 +65,15 @@ def begin_upload(api: ApiClient, playground: Playground) -> tuple[socket.socket,
     return client, archive[1 << 19 :]
 
 
+def begin_download(api: ApiClient, docker: DockerCli, container: str) -> socket.socket:
+    """Starts an export that is larger than all buffers, and returns its connection without reading further."""
+    docker("exec", container, "busybox", "truncate", "-s", "200M", "/large")
+    client = api.connect()
+    client.sendall(f"GET /containers/{container}/export HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+    assert client.recv(4096).startswith(b"HTTP/1.1 200")
+    return client
+
+
 def test_copy_before_the_start_and_after_the_exit(docker: DockerCli, api: ApiClient) -> None:
     """The program finds what was copied in, and its output can be copied out."""
     docker("create", "--name=files", "test:1", "cp", "/in", "/out")
@@ -130,6 +139,32 @@ def test_removal_during_a_copy(docker: DockerCli, api: ApiClient, playground: Pl
         client.sendall(rest)
         assert client.recv(4096).startswith(b"HTTP/1.1 200")
     wait_for(lambda: not layer.exists(), "the layer's removal")
+
+
+@pytest.mark.long
+def test_a_container_exits_during_a_call(docker: DockerCli, api: ApiClient, playground: Playground) -> None:
+    """Its files stay within reach, even on a file system of their own. A slow export keeps them open here."""
+    docker("run", "-d", "--name=files", "--storage-opt=size=32m", "test:1", "sleep", "600")
+    (task,) = playground.tasks("files")
+    with begin_download(api, docker, "files"):
+        docker("kill", "files")
+        wait_for(lambda: not list(playground.node.run_dir.glob(f"mounts/layer-*/users/{task.id}")), "the clean-up")
+        assert "A /large" in docker("diff", "files").stdout
+        docker("rmi", docker("commit", "files").stdout.strip())
+    wait_for(lambda: "/mounts/layer-" not in playground.run_on(1, "cat", "/proc/self/mountinfo").stdout, "the unmount")
+
+
+@pytest.mark.long
+def test_a_task_ends_during_an_export(docker: DockerCli, api: ApiClient, playground: Playground) -> None:
+    """A service's task loses its files when it ends, so the archive must not look complete."""
+    playground.deploy("files", STACK)
+    (task,) = playground.tasks("files_app")
+    container = docker("ps", "-q", "--filter=name=files_app").stdout.strip()
+    with begin_download(api, docker, container) as client:
+        playground.orch("stack", "rm", "--volumes", "--yes", "files")
+        wait_for(lambda: not (playground.node.state_dir / "snapshots" / "tasks" / task.id).exists(), "the clean-up")
+        rest = b"".join(iter(lambda: client.recv(1 << 20), b""))
+    assert not rest.endswith(b"\r\n0\r\n\r\n")
 
 
 @pytest.mark.long
