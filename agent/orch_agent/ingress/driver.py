@@ -21,7 +21,6 @@ from orch_agent.errors import LinkRefused
 from orch_agent.ingress import config, counters, desired, sticky
 from orch_agent.ingress.certificate_list import CertificateList
 from orch_agent.ingress.config import BackendKind
-from orch_agent.ingress.connections import abort_connections
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.dropped import DROPPED, count_dropped, with_dropped_as_errors
@@ -32,6 +31,7 @@ from orch_agent.ingress.route_table import RouteTable
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.ingress.syntax import is_valid_host
+from orch_network.kernel.sock_diag import abort_connections
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.types_pb2 import Route

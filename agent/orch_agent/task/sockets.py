@@ -1,13 +1,17 @@
-"""Reads the TCP sockets of a task's network namespace from /proc/PID/net/tcp and tcp6."""
+"""Reads the TCP sockets of a task's network namespace, through sock_diag(7) or from /proc/PID/net/tcp and tcp6."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import closing, suppress
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
 from typing import Final
+
+from orch_kernel import KernelError
+from orch_network.kernel.netns import Namespaces
+from orch_network.kernel.sock_diag import listeners
 
 #: The most that is read of a socket table. A larger table is assumed to contain connections.
 _TABLE_BYTES: Final = 1 << 20
@@ -22,6 +26,15 @@ def listening_ports(pid: int) -> set[int]:
     Raises:
         OSError: the process has exited, or the node is out of file descriptors.
     """
+    # For each table in /proc, the kernel walks its hash table of all connections, which grows with the host's memory.
+    # That costs a hundred times as much as sock_diag, so /proc is only the fallback if the kernel refuses.
+    with (
+        suppress(KernelError, PermissionError),
+        Path(f"/proc/{pid}/ns/net").open("rb") as namespace,
+        closing(Namespaces()) as namespaces,
+        namespaces.inside(namespace.fileno()),
+    ):
+        return {port for address, port in listeners() if not _unpacked(address).is_loopback}
     ports = _listening_ports_in(Path(f"/proc/{pid}/net/tcp"))
     with suppress(FileNotFoundError):  # The kernel may have been built or booted without IPv6.
         ports |= _listening_ports_in(Path(f"/proc/{pid}/net/tcp6"))
@@ -75,6 +88,11 @@ def _address(text: str) -> IPv4Address | IPv6Address:
     """
     digits = text.partition(":")[0]
     packed = b"".join(int(digits[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(digits), 8))
-    if len(digits) == 8:
+    return _unpacked(packed)
+
+
+def _unpacked(packed: bytes) -> IPv4Address | IPv6Address:
+    """Returns a packed address as an object. An IPv4-mapped address becomes an IPv4 address."""
+    if len(packed) == 4:
         return IPv4Address(packed)
     return IPv6Address(packed).ipv4_mapped or IPv6Address(packed)

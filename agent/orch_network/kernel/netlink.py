@@ -12,7 +12,7 @@ import errno
 import socket
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from orch_kernel import KernelError
@@ -245,6 +245,21 @@ class NetlinkSocket:
         raise KernelError(
             request.description, errno.EINTR, reason=f"the table changed during each of {_DUMP_TRIES} dumps"
         )
+
+    def stream(self, request: Request) -> Iterator[bytes]:
+        """Yields the messages of a dump as they arrive, for a table that may be too large to keep in memory.
+
+        Unlike `dump`, it does not start again if the table changes. Raises KernelError if the dump fails.
+        """
+        _, data = self.frame(replace(request, flags=request.flags | NLM_F_ROOT_MATCH), acknowledge=False)
+        self.send(data, request.description)
+        while True:
+            for kind, _, _, body in self._receive(request.description):
+                if kind in (_NLMSG_DONE, _NLMSG_ERROR):
+                    if number := _acknowledgement(0, body)[0]:
+                        raise KernelError(request.description, number)
+                    return
+                yield body
 
     def _dump_once(self, request: Request) -> tuple[list[bytes], bool]:
         request_sequence, data = self.frame(

@@ -12,8 +12,8 @@ import pytest
 from google.protobuf import text_format
 
 from orch_agent.runtime import ContainerView
+from orch_agent.task import sockets
 from orch_agent.task.health import HealthPlan
-from orch_agent.task.sockets import listening_ports
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_support.clock import now_unix_ms
@@ -37,15 +37,26 @@ async def scans(harness: TaskHarness, count: int = 3) -> None:
     await until(lambda: harness.preparer.port_scans >= goal)
 
 
-def test_only_ports_that_others_can_reach_are_found() -> None:
-    """The kernel's tables yield a port bound to all addresses, but no loopback port and no client's port."""
+@pytest.mark.parametrize("source", ["proc", pytest.param("sock_diag", marks=pytest.mark.needs("root"))])
+def test_only_ports_that_others_can_reach_are_found(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel's tables yield a port bound to all addresses, but no loopback port and no client's port.
+
+    The slow tables in /proc are read only if the kernel refuses sock_diag.
+    """
+    if source == "proc":
+        monkeypatch.setattr(socket, "IPPROTO_TCP", 253)  # No kernel has a sock_diag module for this protocol.
+    else:
+        monkeypatch.delattr(sockets, "_listening_ports_in")
     with (
         socket.create_server(("", 0)) as public,
+        socket.create_server(("::", 0), family=socket.AF_INET6) as public6,
+        socket.create_server(("::ffff:127.0.0.1", 0), family=socket.AF_INET6, dualstack_ipv6=True) as mapped,
         socket.create_server(("127.0.0.1", 0)) as private,
         socket.create_connection(("127.0.0.1", public.getsockname()[1])) as client,
     ):
-        public_port, private_port, client_port = (each.getsockname()[1] for each in (public, private, client))
-        assert listening_ports(os.getpid()) & {public_port, private_port, client_port} == {public_port}
+        reachable = {each.getsockname()[1] for each in (public, public6)}
+        others = {each.getsockname()[1] for each in (private, mapped, client)}
+        assert sockets.listening_ports(os.getpid()) & (reachable | others) == reachable
 
 
 def test_a_port_that_opens_later_is_reported_once(tmp_path: Path) -> None:
