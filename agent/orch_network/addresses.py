@@ -127,6 +127,28 @@ def parse_subnet(text: str, description: str, family: Family = IPV4) -> Subnet:
     return subnet
 
 
+def merge_subnets(subnets: Iterable[Subnet]) -> frozenset[Subnet]:
+    """Returns the fewest subnets that have exactly the same addresses as the given ones (route aggregation).
+
+    No result has a shorter prefix than `parse_subnet` accepts, so none can take the place of a default route.
+    """
+    merged: list[Subnet] = []
+    for subnet in sorted(subnets, key=lambda each: (len(each.network), each.network, each.prefix_length)):
+        if merged and subnet.network in merged[-1]:
+            continue
+        merged.append(subnet)
+        while len(merged) > 1 and _are_halves(merged[-2], merged[-1]):
+            merged[-2:] = [Subnet(merged[-2].network, merged[-2].prefix_length - 1)]
+    return frozenset(merged)
+
+
+def _are_halves(lower: Subnet, upper: Subnet) -> bool:
+    """Returns whether two different subnets together make up one valid subnet."""
+    shortest, _, _ = _SUBNETS[family_of(lower.network)]
+    whole = Subnet(lower.network, lower.prefix_length - 1)
+    return lower.prefix_length == upper.prefix_length > shortest and upper.network in whole
+
+
 def mac_prefix(family: Family) -> bytes:
     """Returns the leading bytes of every MAC address that `mac_of` derives from an IP address of this family."""
     return b"\x02\x42" if family is IPV4 else b"\x06"

@@ -71,12 +71,16 @@ class Routing:
         """
         if subnets == self._blocked:
             return
-        before, self._blocked = self._blocked, subnets
         self.invalidate()
+        added: list[rt.Route] = []
+        removed: list[rt.Route] = []
         for state in self._family_states:
-            added = _unreachable_routes(subnets - before, state.family)
-            removed = _unreachable_routes(before - subnets - set(state.subnets), state.family)
-            self._link.execute([*map(rt.replace_route, added), *map(rt.delete_route, removed)])
+            added += _unreachable_routes(subnets - self._blocked, state.family)
+            removed += _unreachable_routes(self._blocked - subnets - set(state.subnets), state.family)
+        # A new route may take over the addresses of old ones, which must therefore stay if it cannot be added.
+        self._link.execute([rt.replace_route(route) for route in added])
+        self._blocked = subnets
+        self._link.execute([rt.delete_route(route) for route in removed])
 
     def check_tables(self) -> Generator[None, None, bool]:
         """Checks in small steps whether the routes, neighbours and forwarding entries match the desired state.

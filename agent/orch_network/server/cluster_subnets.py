@@ -1,7 +1,8 @@
 """Keeps the subnets of all networks in the cluster, so that routers can block traffic to other networks.
 
-Every router has an unreachable route for each of these subnets. Without that route, a packet for another network would
-follow the default route, and reach whichever machine has that address in the LAN.
+Every router has unreachable routes for these subnets. Without them, a packet for another network would follow the
+default route, and reach whichever machine has that address in the LAN. The managers allocate subnets consecutively, so
+adjacent subnets are merged: a router then needs a few routes instead of one for each network.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from orch_network import limits
-from orch_network.addresses import IPV4, IPV6, Subnet, parse_subnet
+from orch_network.addresses import IPV4, IPV6, Subnet, merge_subnets, parse_subnet
 from orch_network.datapath.router import Router
 from orch_network.errors import InvalidRequest
 from orch_network.fields import Value, read
@@ -59,4 +60,4 @@ def _parse(texts: SubnetTexts) -> frozenset[Subnet]:
             subnets.add(parse_subnet(text, "subnet", IPV6 if ":" in text else IPV4))
         except InvalidRequest:
             continue  # No node can create this network. Skip it so that the other networks stay isolated.
-    return frozenset(subnets)
+    return merge_subnets(subnets)
