@@ -30,7 +30,10 @@ class Amounts(Message, frozen=True):
 
 
 class MeasureLayers(Message, frozen=True):
-    """Asks how much room writable layers have left. Each is given by the arguments of `LayerLimit`."""
+    """Asks how much room writable layers have left. Each is given by the arguments of `LayerLimit`.
+
+    Once the helper has answered, it accepts another such request.
+    """
 
     layers: list[tuple[str, int, int]]
 

@@ -55,8 +55,11 @@ def _work(request: MeasureTrees | SampleTrees | MeasureLayers, agent: AgentChann
         return Amounts([tree_bytes(Path(directory)) for directory in request.directories])
     if isinstance(request, SampleTrees):
         return _sample_trees(request)
-    for layer in request.layers:
-        agent.send(Room(LayerLimit(*layer).measure()))
+    batch: MeasureLayers | None = request
+    while batch is not None:
+        for layer in batch.layers:
+            agent.send(Room(LayerLimit(*layer).measure()))
+        batch = agent.receive(MeasureLayers)
     return Done()
 
 

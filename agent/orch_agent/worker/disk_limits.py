@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 
 from orch_agent.client_threads import stack_key
 from orch_agent.errors import RelayFailed, TaskFailure
 from orch_agent.faults import FaultBoundary
 from orch_agent.helpers.owners import CLUSTER
-from orch_agent.helpers.process import STREAM_TIMEOUT_S, start_helper
+from orch_agent.helpers.process import STREAM_TIMEOUT_S, Helper, start_helper
 from orch_agent.task.controller import TaskController
 from orch_agent.tree_sizes.messages import SIZES_HELPER, MeasureLayers, Room
-from orch_images.layers.size_watch import CHECK_INTERVAL_S, LayerWatch
+from orch_images.layers.size_watch import CHECK_INTERVAL_S, LayerWatch, free_space
 from orch_images.layers.snapshots import Snapshots
 from orch_model.templates.placeholders import container_key
 from orch_proto import defaults
@@ -23,6 +25,7 @@ from orch_support.waiting import until_tick_s
 
 log = loggers.get("task")
 _RETRY_S = 10.0
+_Watches = dict[TaskController, LayerWatch]
 
 
 async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:
@@ -30,24 +33,21 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
 
     `controllers` is a live view of the node's tasks by ID. Runs until cancelled.
     """
-    watches: dict[TaskController, LayerWatch] = {}
-    checks: dict[str, asyncio.Task[None]] = {}
+    watches: _Watches = {}
+    busy_stacks: set[str] = set()
     async with TaskGroup() as group:
         while True:
             await asyncio.sleep(until_tick_s(CHECK_INTERVAL_S))
             running = [task for task in controllers.values() if task.status.container.pid and not task.is_finished]
             watches = {task: watches[task] if task in watches else _watch_of(task, snapshots) for task in running}
-            # A layer with very many files takes a long time to measure. Each stack has its own helper, so that other
-            # stacks need not wait.
-            checks = {stack: check for stack, check in checks.items() if not check.done()}
-            unchecked = {task: watch for task, watch in watches.items() if stack_key(task.task) not in checks}
-            if not unchecked:
+            if not watches:
                 continue
-            deadline_s = asyncio.get_running_loop().time() + CHECK_INTERVAL_S / 2
-            for stack, due in (await asyncio.to_thread(_due_by_stack, unchecked)).items():
-                checks[stack] = group.create_task(_check(due))
-                # The helpers run one after another, unless that would delay this pass.
-                await asyncio.wait([checks[stack]], timeout=max(deadline_s - asyncio.get_running_loop().time(), 0))
+            waiting = await asyncio.to_thread(_due_by_stack, watches, frozenset(busy_stacks), snapshots)
+            busy_stacks.update(waiting)
+            # One helper usually measures all stacks. But a layer with very many files takes a long time, so another
+            # helper joins in whenever the stacks have waited too long.
+            while waiting:
+                await asyncio.wait([group.create_task(_check(waiting, busy_stacks))], timeout=CHECK_INTERVAL_S / 2)
 
 
 def _watch_of(controller: TaskController, snapshots: Snapshots) -> LayerWatch:
@@ -56,28 +56,55 @@ def _watch_of(controller: TaskController, snapshots: Snapshots) -> LayerWatch:
     return LayerWatch(str(snapshots.upper(container_key(task))), controller.status.container.pid, limit_bytes)
 
 
-def _due_by_stack(watches: Mapping[TaskController, LayerWatch]) -> dict[str, dict[TaskController, LayerWatch]]:
-    due: dict[str, dict[TaskController, LayerWatch]] = {}
+def _due_by_stack(watches: _Watches, busy_stacks: AbstractSet[str], snapshots: Snapshots) -> dict[str, _Watches]:
+    """Returns the layers that must be measured now, except those of the stacks that are still being measured."""
+    try:
+        free_bytes = free_space(snapshots.directory)
+    except OSError:  # The disk has failed, which the node's health check reports.
+        return {}
+    due: dict[str, _Watches] = {}
     for controller, watch in watches.items():
-        if watch.is_due():
+        if busy_stacks and stack_key(controller.task) in busy_stacks:
+            continue
+        # A layer with a file system of its own has no directory here, and needs no monitoring.
+        if watch.is_due(free_bytes) and os.path.isdir(watch.upper):  # noqa: PTH112 -- it never raises an error
             due.setdefault(stack_key(controller.task), {})[controller] = watch
     return due
 
 
-async def _check(watches: Mapping[TaskController, LayerWatch]) -> None:
-    request = MeasureLayers([(watch.upper, watch.pid, watch.limit_bytes) for watch in watches.values()])
+async def _check(waiting: dict[str, _Watches], busy_stacks: set[str]) -> None:
+    """Takes stacks from `waiting` until none is left, and measures their layers with one helper."""
+    if not waiting:
+        return
+    stack, watches = waiting.popitem()
     name = "the helper that measures the writable layers"
     try:
         # This is the cluster's work, because a team must not escape the limit by filling its quota.
         async with start_helper(
-            SIZES_HELPER, request, name=name, owner=CLUSTER, timeout_s=STREAM_TIMEOUT_S, is_periodic=True
+            SIZES_HELPER, _request(watches), name=name, owner=CLUSTER, timeout_s=STREAM_TIMEOUT_S, is_periodic=True
         ) as helper:
-            for controller, watch in watches.items():
-                room: Room = await helper.receive(Room)
-                if violation := watch.record(room.room_bytes):
-                    message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"
-                    with FaultBoundary(controller.task.id):
-                        await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))
+            while True:
+                await _enforce(helper, watches)
+                busy_stacks.discard(stack)
+                if not waiting:
+                    return
+                stack, watches = waiting.popitem()
+                helper.send(_request(watches))
     except (RelayFailed, OSError) as error:
         log.warning("task.layers_not_measured", why=str(error), retry=f"in {_RETRY_S:g} s")
         await asyncio.sleep(_RETRY_S)
+        busy_stacks.discard(stack)
+
+
+def _request(watches: _Watches) -> MeasureLayers:
+    return MeasureLayers([(watch.upper, watch.pid, watch.limit_bytes) for watch in watches.values()])
+
+
+async def _enforce(helper: Helper, watches: _Watches) -> None:
+    """Receives the helper's measurement of each layer, and kills the tasks that exceed their limit."""
+    for controller, watch in watches.items():
+        room: Room = await helper.receive(Room)
+        if violation := watch.record(room.room_bytes):
+            message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"
+            with FaultBoundary(controller.task.id):
+                await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))

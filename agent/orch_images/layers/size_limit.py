@@ -10,7 +10,7 @@ import stat
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-from orch_images.layers.size_watch import DEPTH_MAX, ENTRY_BYTES, LayerWatch
+from orch_images.layers.size_watch import DEPTH_MAX, ENTRY_BYTES, LayerWatch, free_space
 
 _BLOCK_BYTES = 512  # the unit of st_blocks (stat(2))
 _SPARE_BYTES = 1 << 16  # A margin for what `reserve` cannot foresee, such as parent directories that are copied up.
@@ -31,7 +31,11 @@ class LayerLimit(LayerWatch):
 
         Measures the layer only if `is_due`, and returns "" if it is not. This call blocks.
         """
-        return self.record(self.measure()) if self.is_due() else ""
+        try:
+            free_bytes = free_space(self.upper)
+        except OSError:  # the container has exited
+            return ""
+        return self.record(self.measure()) if self.is_due(free_bytes) else ""
 
     def measure(self) -> int | None:
         """Returns how many bytes the layer has left under its limit, or None if it is nested too deeply to measure."""

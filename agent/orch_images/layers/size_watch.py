@@ -3,13 +3,19 @@
 import os
 import time
 
-#: How often callers should check. Most checks cost one statvfs(2).
+#: How often callers should check. Most checks cost one statvfs(2), however many layers there are.
 CHECK_INTERVAL_S = 1.0
 #: Deeper nesting is treated as a violation, because the walk holds one file descriptor per level.
 DEPTH_MAX = 256
 #: The minimum charge per file, so that empty files cannot exhaust inodes.
 ENTRY_BYTES = 4096
 _MEASURE_INTERVAL_S = 60.0
+
+
+def free_space(path: str | os.PathLike[str]) -> int:
+    """Returns the free bytes of the file system at `path`, counting `ENTRY_BYTES` for each free inode."""
+    disk = os.statvfs(path)
+    return disk.f_bfree * disk.f_frsize + disk.f_ffree * ENTRY_BYTES
 
 
 class LayerWatch:
@@ -27,17 +33,12 @@ class LayerWatch:
         self._free_bytes = 0
         self._measure_at_s = 0.0
 
-    def is_due(self) -> bool:
-        """Returns whether it is time to measure the layer again. Touches none of the container's files.
+    def is_due(self, free_bytes: int) -> bool:
+        """Returns whether it is time to measure the layer again, given the current `free_space` of its file system.
 
         A measurement is due once usage of the whole file system has grown by more than the layer had left under its
         limit. One is also due every minute, because deletions elsewhere can hide growth.
         """
-        try:
-            disk = os.statvfs(self.upper)
-        except OSError:  # the container has exited
-            return False
-        free_bytes = disk.f_bfree * disk.f_frsize + disk.f_ffree * ENTRY_BYTES
         self._room_bytes -= max(self._free_bytes - free_bytes, 0)
         self._free_bytes = free_bytes
         return self._room_bytes < 0 or time.monotonic() >= self._measure_at_s

@@ -25,9 +25,10 @@ class Snapshots:
 
     def __init__(self, root: Path) -> None:
         """Creates the directories for the layers below `root`, and starts the thread that deletes removed layers."""
-        self._tasks = root / "tasks"
+        #: Has a subdirectory for each task's layer.
+        self.directory = root / "tasks"
         self._trash = root / "trash"
-        for directory in (self._tasks, self._trash):
+        for directory in (self.directory, self._trash):
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._closing = threading.Event()
         self._wake = threading.Event()
@@ -71,7 +72,7 @@ class Snapshots:
 
     def sweep(self, live: Collection[str]) -> tuple[str, ...]:
         """Removes the layers of all tasks that are not in `live` and returns their IDs."""
-        with os.scandir(self._tasks) as entries:
+        with os.scandir(self.directory) as entries:
             gone = tuple(sorted(entry.name for entry in entries if entry.name not in live))
         for task_id in gone:
             self.remove(task_id)
@@ -79,7 +80,7 @@ class Snapshots:
 
     def directories(self) -> tuple[Path, ...]:
         """Returns the directory of every task. Each is named after the task's ID."""
-        return tuple(self._tasks.iterdir())
+        return tuple(self.directory.iterdir())
 
     def close(self) -> None:
         """Stops the background deletion. Any remaining trash is deleted after the next start."""
@@ -92,7 +93,7 @@ class Snapshots:
             raise ValueError(
                 f"{task_id[:100]!r} is not a valid task ID: use letters, digits, dots, dashes and underscores"
             )
-        return self._tasks / task_id
+        return self.directory / task_id
 
     def _empty_trash(self) -> None:
         while not self._closing.is_set():
