@@ -78,7 +78,7 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
         (each, {one.id for one in affected_services(snapshot, each)})
         for each in stored_problems(snapshot.nodes.values())
     ]
-    for service in snapshot.services.values():
+    for service in snapshot.examined_services:
         if not service.failing_routes or service.pending_delete:
             continue
         name, stack = service.spec.annotations.name, snapshot.stack_name(service)
@@ -139,7 +139,7 @@ def link_starved_checks(snapshot: Snapshot, problems: Sequence[ClusterProblem]) 
     Their cause becomes the service's problem about failing requests, because that problem names the CPU limit.
     """
     causes = {}
-    for service in snapshot.services.values():
+    for service in snapshot.examined_services:
         if service.failing_routes and not service.pending_delete and _worst(service).finding == TASK_FINDING_THROTTLED:
             name = service.spec.annotations.name
             causes[f"service/{name}/health"] = f"service/{name}/requests"

@@ -30,7 +30,7 @@ def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
 
     A cluster without routes has none.
     """
-    routes = service_routes(snapshot.services.values())
+    routes = service_routes(snapshot.examined_services)
     found = [*_node_problems(snapshot, routes), *_proxy_problems(snapshot)] if routes else []
     first_keys: dict[str, str] = {}
     by_service_and_host = {

@@ -73,7 +73,7 @@ def service_problems(
     `node_problems` has the problems of the nodes by node ID, to link to as causes. Services whose IDs are in `settled`
     are skipped. The IDs of services that have no problem, and cannot get one without changing, are added to `settled`.
     """
-    unsettled = (each for key, each in snapshot.services.items() if key not in settled and not is_standalone(each))
+    unsettled = (each for each in snapshot.examined_services if each.id not in settled and not is_standalone(each))
     services = [(each, snapshot.tasks_by_service[each.id]) for each in unsettled]
     containers = ((service, tasks) for service, tasks in snapshot.containers if is_started(tasks))
     checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *containers)]
@@ -90,7 +90,7 @@ def service_problems(
 def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields a warning for each stack with stopped services, as a reminder to start them again."""
     by_stack: dict[str, list[Service]] = {}
-    for service in snapshot.services.values():
+    for service in snapshot.examined_services:
         if is_stopped(service) and not service.pending_delete:
             by_stack.setdefault(snapshot.stack_name(service), []).append(service)
     for stack, services in by_stack.items():

@@ -42,6 +42,34 @@ class Snapshot:
     autoscaling: Mapping[str, str] = field(default_factory=dict)
     #: How long a job's failed or missed run stays a problem after the next run has started, even if that run succeeds.
     run_trouble_lasts_ms: int = 0
+    #: The name of a stack, if only the problems that affect it and their causes are needed. Others may then be missed.
+    focus: str = ""
+
+    @cached_property
+    def examined_services(self) -> Sequence[Service]:
+        """The services whose problems must be found, which are all services unless there is a `focus`.
+
+        A stack's problems can be caused by another stack if it depends on a service there, or shares a certificate's
+        host with it. Such stacks are examined too, and so are the stacks on which they rely in turn.
+        """
+        if not self.focus:
+            return list(self.services.values())
+        stacks = {self.focus}
+        while True:
+            members = [each for stack in stacks for each in self.services_by_stack.get(stack, ())]
+            own_names = {each.spec.annotations.name for each in members}
+            names = {dependency.service for each in members for dependency in each.spec.depends_on} - own_names
+            hosts = {status.host for each in members for status in each.certificates}
+            related = {
+                self.stack_name(each)
+                for each in self.services.values()
+                if (names and each.spec.annotations.name in names)
+                or (each.certificates and any(status.host in hosts for status in each.certificates))
+            }
+            if related <= stacks:
+                ids = {each.id for each in members}
+                return [each for key, each in self.services.items() if key in ids]
+            stacks |= related
 
     @cached_property
     def service_names(self) -> frozenset[str]:

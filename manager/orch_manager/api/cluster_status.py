@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.events.reader import EventReader
 from orch_manager.state import queries
@@ -55,6 +57,7 @@ def _snapshot(store: Store, info: ClusterInfoResponse, events: list[ClusterEvent
 
 
 def _response(snapshot: Snapshot, stack: str) -> ClusterStatusResponse:
+    snapshot = replace(snapshot, focus=stack)
     problems = find_problems(snapshot)
     services = list(snapshot.services.values())
     if stack:
