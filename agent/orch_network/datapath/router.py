@@ -452,11 +452,11 @@ class Router:
         self._up = {link.index for link in links.values() if link.is_up}
         overlay = links.get(limits.OVERLAY_LINK)
         self.overlay.index = overlay.index if overlay is not None and self.overlay.desired is not None else 0
-        repairs += self._repair_stale_links(links)
-        repairs += self._repair_down_links(links)
         managed = (limits.ROUTER_UPLINK, limits.OVERLAY_LINK, limits.TASK_LINK_PREFIX)
         mtus = {name: self.network.mtu for name in links if name.startswith(managed)}
-        repairs += [("router-mtu", text) for text in repair_mtus(self._link, mtus)]
+        repairs += [("router-mtu", text) for text in repair_mtus(self._link, links, mtus)]
+        repairs += self._repair_stale_links(links)
+        repairs += self._repair_down_links(links)
         return repairs + self._routing.repair(links, tables=tables or bool(repairs))
 
     def has_link(self, task_id: str) -> bool:

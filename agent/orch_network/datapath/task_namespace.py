@@ -46,6 +46,8 @@ class ResolverSockets:
 
     udp: socket.socket
     tcp: socket.socket
+    #: The namespace's nftables generation number at which that table was last known to be right.
+    verified_generation: int | None = None
 
     def close(self) -> None:
         """Closes both sockets, releasing their references to the namespace."""
@@ -485,4 +487,9 @@ class TaskNamespaceHandle:
 
     def repair_resolver(self, sockets: ResolverSockets) -> list[str]:
         """Restores the nftables rules that redirect the task's DNS queries to ``sockets``. Returns the repairs."""
-        return repair_ruleset(self.nftables, sockets.ruleset())
+        generation = self.nftables.read_generation()
+        if generation == sockets.verified_generation:
+            return []
+        repairs = repair_ruleset(self.nftables, sockets.ruleset())
+        sockets.verified_generation = generation  # A repair has changed the number, so the next pass compares again.
+        return repairs

@@ -263,6 +263,7 @@ def _repair_task(controller: NetworkController, task: Task) -> Repairs:
             if interface.position in broken or not router.has_link(task.task_id):
                 _relink(router, task, interface, fd)
                 repairs.append(("task-link", f"link {interface.name} of task {task.task_id} was missing"))
+                links = rt.links_by_name(entered.link)
         missing = missing_configuration(entered.link, plan)
         if missing:
             controller.enable_ipv6(plan, fd)
@@ -270,7 +271,7 @@ def _repair_task(controller: NetworkController, task: Task) -> Repairs:
             # A new link always lacks its routes, which is not worth a second report.
             if not any(kind == "task-link" for kind, _ in repairs):
                 repairs += [("task-route", f"task {task.task_id}: {text}") for text in missing]
-        repairs += [("task-mtu", text) for text in repair_mtus(entered.link, controller.desired_mtus(task))]
+        repairs += [("task-mtu", text) for text in repair_mtus(entered.link, links, controller.desired_mtus(task))]
         sockets = controller.resolver.sockets_of(task.task_id)
         if sockets is not None:
             repairs += [("task-resolver", f"task {task.task_id}: {text}") for text in entered.repair_resolver(sockets)]
