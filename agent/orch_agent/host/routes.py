@@ -27,9 +27,9 @@ log = loggers.get("node")
 _GROUPS: Final = 0x10 | 0x100 | 0x40 | 0x400
 #: The debounce time. Routes change in bursts, and changes within this time are reported together.
 _BURST_S: Final = 0.1
-#: The IPv6 subnet of the links to orch's own routers, which is not reported. The links' IPv4 addresses are link-local,
-#: and so are never reported either.
-_UPLINKS: Final = Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6)
+#: The subnets of the links to orch's own routers, which are not reported. Each network adds several routes in them.
+_UPLINKS: Final = Subnet(limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH)
+_UPLINKS6: Final = Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6)
 
 
 def host_routes() -> list[str]:
@@ -47,7 +47,7 @@ def host_routes() -> list[str]:
     return summarize(
         ipaddress.ip_network(destination, strict=False)
         for destination in destinations
-        if destination[0] not in _UPLINKS
+        if destination[0] not in _UPLINKS and destination[0] not in _UPLINKS6
     )
 
 
