@@ -74,7 +74,7 @@ def service_problems(
     are skipped. The IDs of services that have no problem, and cannot get one without changing, are added to `settled`.
     """
     unsettled = (each for each in snapshot.examined_services if each.id not in settled and not is_standalone(each))
-    services = [(each, snapshot.tasks_by_service[each.id]) for each in unsettled]
+    services = [(each, list(snapshot.groups.get(each.id, {}).values())) for each in unsettled]
     containers = ((service, tasks) for service, tasks in snapshot.containers if is_started(tasks))
     checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *containers)]
     found = {check.name: check.problems() for check in checks}
