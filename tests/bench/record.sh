@@ -20,6 +20,7 @@ declare -A benchmarks=(
   [memory]='memory.py --peer'
   [network-check]='network_check.py'
   [idle]='idle.py --seconds 30 --settle 10'
+  [fullness]='fullness.py'
   [health-checks]='health_checks.py'
   [commands]='command_start.py'
   [container-start]='container_start.py --rounds 40'
