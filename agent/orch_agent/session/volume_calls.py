@@ -52,8 +52,9 @@ class VolumeCalls:
 
     def _list(self, call: calls.VolumeListCall, meter: TreeMeter) -> calls.VolumeListResult:
         """Returns all volumes on this node, or only the volume that the call names."""
-        selected = (volume for volume in self._store.list(call.name) if call.name in ("", volume.name))
-        volumes = [self._local_volume(volume) for volume in selected]
+        selected = [volume for volume in self._store.list(call.name) if call.name in ("", volume.name)]
+        users = self._in_use.users([volume.name for volume in selected])
+        volumes = [self._local_volume(volume, users[volume.name]) for volume in selected]
         if call.sizes:
             for volume, size_bytes in zip(volumes, meter([Path(each.mountpoint) for each in volumes]), strict=True):
                 volume.size_bytes = size_bytes
@@ -74,7 +75,8 @@ class VolumeCalls:
         if call.is_expected:  # Creating an empty volume would hide the fact that the data is lost.
             self._store.require(call.name, None, self._node().hostname)
         as_subvolume = call.as_subvolume and not self._store.pool.problem()
-        return self._local_volume(self._store.ensure(call.name, labels=call.labels, as_subvolume=as_subvolume))
+        volume = self._store.ensure(call.name, labels=call.labels, as_subvolume=as_subvolume)
+        return self._local_volume(volume, self._in_use.used_by(volume.name))
 
     def _prune(self, call: calls.VolumePruneCall, meter: TreeMeter) -> calls.VolumePruneResult:
         """Removes the unused volumes that match the call's filters, and returns their names and the bytes freed."""
@@ -109,7 +111,7 @@ class VolumeCalls:
                 return
         raise VolumeNotFound(f"volume {call.name} is not among the anonymous volumes of your containers")
 
-    def _local_volume(self, volume: Volume) -> calls.LocalVolume:
+    def _local_volume(self, volume: Volume, used_by: list[str]) -> calls.LocalVolume:
         return calls.LocalVolume(
             name=volume.name,
             driver="local",
@@ -119,7 +121,7 @@ class VolumeCalls:
             damage=volume.damage,
             node_id=self._node().id,
             node_hostname=self._node().hostname,
-            used_by=self._in_use.used_by(volume.name),
+            used_by=used_by,
             is_empty=self._store.is_empty(volume.name),
             stale_below=self._store.stale_below(volume.name),
             is_kept=self._store.is_kept(volume.name),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from weakref import WeakKeyDictionary
 
 from orch_agent.task.controller import TaskController
@@ -56,21 +56,37 @@ class InUse:
 
         Stopped standalone containers are included.
         """
-        kept = self._containers.mounting_containers(volume)
-        if kept:
-            for task in list(self._worker().assigned.tasks.values()):
-                if task.service_id in kept:
-                    kept[task.service_id] = task.service_name  # The container may have been renamed.
-        return sorted({*self.mounting_tasks(volume), *kept.values()})
+        return self.users([volume])[volume]
+
+    def users(self, volumes: Collection[str]) -> dict[str, list[str]]:
+        """Returns `used_by` for each of many volumes, but examines each task only once."""
+        found = {}
+        for volume, tasks in self._mounting_tasks(volumes).items():
+            kept = self._containers.mounting_containers(volume)
+            if kept:
+                for task in list(self._worker().assigned.tasks.values()):
+                    if task.service_id in kept:
+                        kept[task.service_id] = task.service_name  # The container may have been renamed.
+            found[volume] = sorted({*tasks, *kept.values()})
+        return found
 
     def mounting_tasks(self, volume: str) -> list[str]:
         """Returns the names of the unfinished tasks that mount a volume."""
-        # A stack is reported as removed before its finished tasks are cleaned up, so finished tasks must not count.
-        return sorted(
-            slot_name(each.task)
-            for each in list(self._worker().controllers.values())
-            if not each.is_finished and self._mounts(each.task, volume)
-        )
+        return sorted(self._mounting_tasks([volume])[volume])
+
+    def _mounting_tasks(self, volumes: Collection[str]) -> dict[str, list[str]]:
+        found: dict[str, list[str]] = {volume: [] for volume in volumes}
+        for controller in list(self._worker().controllers.values()):
+            # A stack is reported as removed before its finished tasks are cleaned up, so finished tasks must not count.
+            if controller.is_finished:
+                continue
+            task = controller.task
+            own_prefix = anonymous_prefix(container_key(task))
+            names = self.named_volumes(task).union(task.anonymous_volumes.values())
+            for volume, tasks in found.items():
+                if volume in names or volume.startswith(own_prefix):
+                    tasks.append(slot_name(task))
+        return found
 
     def named_volumes(self, task: Task) -> frozenset[str]:
         """Returns the names of the volumes that a task mounts, with templates expanded.
@@ -90,7 +106,3 @@ class InUse:
         # Store the inputs even if they are equal, because identical objects compare faster next time.
         self._named[controller] = (inputs, names)
         return names
-
-    def _mounts(self, task: Task, volume: str) -> bool:
-        is_own = volume.startswith(anonymous_prefix(container_key(task)))
-        return is_own or volume in task.anonymous_volumes.values() or volume in self.named_volumes(task)

@@ -30,6 +30,8 @@ def test_a_task_uses_its_named_and_its_anonymous_volumes() -> None:
     worker = Mock(controllers={task.id: Mock(task=task, prepared=None, is_finished=False)})
     in_use = InUse(lambda: NodeFacts("n1", "one"), lambda: worker, Mock(), Mock())
     assert [bool(in_use.mounting_tasks(name)) for name in names] == [True, True, False, False, False]
+    in_use = InUse(lambda: NodeFacts("n1", "one"), lambda: worker, Mock(mounting_containers=lambda _name: {}), Mock())
+    assert list(in_use.users(names).values()) == [["db.2"], ["db.2"], [], [], []]
 
 
 def test_a_node_protects_a_diverged_copy_that_the_managers_do_not_know(tmp_path: Path) -> None:
