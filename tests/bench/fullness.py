@@ -3,8 +3,10 @@
     python tests/bench/fullness.py [--stacks 60] [--workers 1] [--rounds 9] [--seconds 60]
 
 Each stack has its own network, five services and three volumes, and most stacks have a route. The CPU time is that of
-orch's processes on all nodes. Commands run inside this process, so that Python's startup does not hide the difference.
-The kernel's deferred work, such as removing namespaces, is not counted.
+orch's processes on all nodes, less what they use while idle. Commands run inside this process, so that Python's startup
+does not hide the difference. The kernel's deferred work, such as removing namespaces, is not counted.
+
+An idle second costs more here than it will later, because a node looks at the ports of young tasks more often.
 """
 
 from __future__ import annotations
@@ -16,10 +18,10 @@ import os
 import subprocess
 import sys
 import time
-from collections import Counter
 from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -44,6 +46,8 @@ class Cost:
 
     wall_ms: float
     cpu_ms: dict[str, float]
+    #: For how long the CPU time was counted.
+    measured_s: float = 0
 
     @property
     def total_ms(self) -> float:
@@ -81,32 +85,43 @@ def run(*words: str) -> None:
     assert status == 0 or (words[0] == "status" and status == 1), output.getvalue()
 
 
-def cpu_ms(playground: Playground) -> Counter[str]:
-    """Returns the CPU time that each part of the nodes has used so far. "others" are mainly helpers and HAProxy."""
-    spent: Counter[str] = Counter()
-    for node in playground.nodes:
-        for pid, part in parts(playground, node.number).items():
-            if "orch-fork" in command_line(pid):
-                continue  # It will become a container, and take its CPU time along.
-            with suppress(OSError):
-                clock = ~pid << 3 | 2  # What clock_getcpuclockid(3) returns, which Python lacks.
-                spent[part if part in PARTS else "others"] += time.clock_gettime_ns(clock)
-                if part in ("orchd", "others"):  # Their children that have exited were helpers.
-                    spent["others"] += sum(map(int, stat_fields(pid)[13:15])) * 10**9 // os.sysconf("SC_CLK_TCK")
-    return Counter({part: ns / 1e6 for part, ns in spent.items()})
+def processes(playground: Playground) -> dict[int, str]:
+    """Returns which of `PARTS` each process of the nodes belongs to. "others" are mainly helpers and HAProxy."""
+    found = {pid: part for node in playground.nodes for pid, part in parts(playground, node.number).items()}
+    # A pre-forked child will become a container, and take its CPU time along.
+    return {
+        pid: part if part in PARTS else "others" for pid, part in found.items() if "orch-fork" not in command_line(pid)
+    }
 
 
-def cost(playground: Playground, work: Callable[[], object], *, times: int = 1, settle_s: float = 0) -> Cost:
-    """Does some work several times in a row, and returns the average cost."""
-    before = cpu_ms(playground)
-    started_s, own_s = time.monotonic(), time.process_time()
+def cpu_ms(found: dict[int, str]) -> dict[str, float]:
+    """Returns the CPU time that each part has used so far."""
+    spent = dict.fromkeys(PARTS, 0.0)
+    for pid, part in found.items():
+        with suppress(OSError):
+            clock = ~pid << 3 | 2  # What clock_getcpuclockid(3) returns, which Python lacks.
+            spent[part] += time.clock_gettime_ns(clock) / 1e6
+            if part in ("orchd", "others"):  # Their children that have exited were helpers.
+                spent["others"] += sum(map(int, stat_fields(pid)[13:15])) * 1000 / os.sysconf("SC_CLK_TCK")
+    return spent | {"command": time.process_time() * 1000}
+
+
+def cost(found: dict[int, str], work: Callable[[], object], *, times: int = 1, settle_s: float = 0) -> Cost:
+    """Does some work several times in a row, and returns the average cost to the processes in `found`."""
+    before, started_s = cpu_ms(found), time.monotonic()
     for _ in range(times):
         work()
-    wall_s, own_s = time.monotonic() - started_s, time.process_time() - own_s
+    wall_s = time.monotonic() - started_s
     time.sleep(settle_s)
-    after = cpu_ms(playground)
-    spent = {part: after[part] - before[part] for part in PARTS} | {"command": own_s * 1000}
-    return Cost(wall_s * 1000 / times, {part: each / times for part, each in spent.items()})
+    after = cpu_ms(found)
+    cpu = {part: (after[part] - before[part]) / times for part in PARTS}
+    return Cost(wall_s * 1000 / times, cpu, (time.monotonic() - started_s) / times)
+
+
+def without_idling(busy: Cost, idle: Cost) -> Cost:
+    """Returns a cost less what the nodes would have used anyway in that time."""
+    share = busy.measured_s / idle.measured_s
+    return replace(busy, cpu_ms={part: busy.cpu_ms[part] - idle.cpu_ms[part] * share for part in PARTS})
 
 
 def typical(costs: list[Cost]) -> Cost:
@@ -126,20 +141,24 @@ def kernel_routes(playground: Playground) -> int:
 
 def measure(playground: Playground, label: str, options: argparse.Namespace) -> dict[str, Cost]:
     """Returns the cost of each kind of work. `label` makes the names of the added stacks unique."""
-    added, updated, asked = [], [], []
+    rounds = []
     for turn in range(options.rounds + 1):
         name = f"{label}{turn}"
         first, second = (stack_file(playground, name, version=version) for version in (0, 1))
-        added.append(cost(playground, lambda: run("deploy", first), settle_s=SETTLE_S))  # noqa: B023
-        updated.append(cost(playground, lambda: run("deploy", second), settle_s=SETTLE_S))  # noqa: B023
+        found = processes(playground)
+        idle = cost(found, partial(time.sleep, 1))
+        busy = {
+            "status STACK": cost(found, partial(run, "status", "s0"), times=10),
+            "add a stack": cost(found, partial(run, "deploy", first), settle_s=SETTLE_S),
+            "update a service": cost(found, partial(run, "deploy", second), settle_s=SETTLE_S),
+        }
+        rounds.append({work: without_idling(each, idle) for work, each in busy.items()})
         run("stack", "rm", name)
         time.sleep(SETTLE_S)
-        asked.append(cost(playground, lambda: run("status", "s0"), times=5))
     # The first round has only warmed up the caches.
-    costs = {"add a stack": typical(added[1:]), "update a service": typical(updated[1:])}
-    costs["status STACK"] = typical(asked[1:])
+    costs = {work: typical([each[work] for each in rounds[1:]]) for work in rounds[0]}
     if options.seconds:
-        costs["an idle second"] = cost(playground, lambda: time.sleep(1), times=options.seconds)
+        costs["an idle second"] = cost(processes(playground), partial(time.sleep, 1), times=options.seconds)
     return costs
 
 
