@@ -32,7 +32,7 @@ _ASK_ADMIN: Final = "Ask an admin, whose `orch status` says why."
 
 def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields a problem for each host that admits nobody, because its forward-auth service cannot answer."""
-    if not any(service.protected_hosts for service in snapshot.services.values()):
+    if not any(service.protected_hosts for service in snapshot.examined_services):
         return
     by_host: dict[str, list[Service]] = {}
     for service in sorted(snapshot.services.values(), key=lambda each: each.spec.annotations.name):

@@ -121,9 +121,9 @@ class Snapshot:
         task.
         """
         found = []
+        standalone = {each.id for each in self.examined_services if is_standalone(each)}
         for service_id, group in self.groups.items():
-            known = self.services.get(service_id)
-            if known and not is_standalone(known):
+            if service_id in self.services and service_id not in standalone:
                 continue
             tasks = list(filter(is_standalone, group.values()))
             if not tasks:
