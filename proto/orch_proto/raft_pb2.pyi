@@ -442,8 +442,11 @@ class RaftMessageBatch(_message.Message):
 
     MESSAGES_FIELD_NUMBER: _builtins.int
     SENDER_ADDRESS_FIELD_NUMBER: _builtins.int
+    WANTS_ACK_FIELD_NUMBER: _builtins.int
     sender_address: _builtins.str
     """The sender's address. It is set in the first batch of a stream, because a joining member knows no addresses yet."""
+    wants_ack: _builtins.bool
+    """Asks for a `RaftStreamAck`, for flow control. Managers of version 0.2.0 ignore it."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMessage]: ...
     def __init__(
@@ -451,10 +454,11 @@ class RaftMessageBatch(_message.Message):
         *,
         messages: _abc.Iterable[Global___RaftMessage] | None = ...,
         sender_address: _builtins.str = ...,
+        wants_ack: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "sender_address", b"sender_address"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "sender_address", b"sender_address", "wants_ack", b"wants_ack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -462,7 +466,7 @@ Global___RaftMessageBatch: _TypeAlias = RaftMessageBatch  # noqa: Y015
 
 @_typing.final
 class RaftStreamAck(_message.Message):
-    """A placeholder for the response type of `Raft.Stream`. It is never sent."""
+    """Confirms that the receiver has read a batch with `wants_ack`, and is ready for more."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -65,8 +65,8 @@ class RaftServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Stream(self, request_iterator, context):
-        """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
-        get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+        """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered.
+        The stream fails with NOT_FOUND if the sender was removed from the cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

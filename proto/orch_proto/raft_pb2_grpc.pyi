@@ -32,8 +32,8 @@ class RaftStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RaftAsyncStub: ...
     Stream: _grpc.StreamStreamMultiCallable[_raft_pb2.RaftMessageBatch, _raft_pb2.RaftStreamAck]
-    """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
-    get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+    """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered.
+    The stream fails with NOT_FOUND if the sender was removed from the cluster.
     """
     Snapshot: _grpc.StreamUnaryMultiCallable[_raft_pb2.RaftSnapshotChunk, _raft_pb2.RaftSnapshotAck]
     """Transfers a snapshot in chunks of at most 1 MiB."""
@@ -47,8 +47,8 @@ class RaftStub:
 class RaftAsyncStub(RaftStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Stream: _aio.StreamStreamMultiCallable[_raft_pb2.RaftMessageBatch, _raft_pb2.RaftStreamAck]  # type: ignore[assignment]
-    """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
-    get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+    """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered.
+    The stream fails with NOT_FOUND if the sender was removed from the cluster.
     """
     Snapshot: _aio.StreamUnaryMultiCallable[_raft_pb2.RaftSnapshotChunk, _raft_pb2.RaftSnapshotAck]  # type: ignore[assignment]
     """Transfers a snapshot in chunks of at most 1 MiB."""
@@ -65,8 +65,8 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_raft_pb2.RaftMessageBatch],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_raft_pb2.RaftStreamAck], _abc.AsyncIterator[_raft_pb2.RaftStreamAck]]:
-        """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
-        get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+        """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered.
+        The stream fails with NOT_FOUND if the sender was removed from the cluster.
         """
 
     @_abc_1.abstractmethod

@@ -4,7 +4,9 @@ Messages are dropped when the queue is full or the stream breaks. Raft retransmi
 """
 
 import asyncio
+import contextlib
 import random
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, cast
@@ -26,6 +28,11 @@ _BACKOFF_FIRST_S = 0.05
 _BACKOFF_LAST_S = 1.0
 #: How long to wait for the peer to accept a batch.
 _WRITE_TIMEOUT_S = 5.0
+#: The most batches that are sent between two acknowledgements.
+_MAX_WINDOW = 16
+#: An acknowledgement that takes longer than this shows that the peer is falling behind.
+_SLOW_ACK_S = 0.25
+_ACK_TIMEOUT_S = defaults.RPC_TIMEOUT_MS / 1000
 #: Estimated overhead per message.
 _MESSAGE_BYTES = 64
 _ENTRY_BYTES = 32
@@ -41,6 +48,63 @@ class _StreamEnded(Exception):  # noqa: N818  # not necessarily an error
     def code(self) -> grpc.StatusCode:
         """Returns the stream's status code."""
         return self._code
+
+
+class _FlowControl:
+    """Writes batches to a stream no faster than the peer reads them.
+
+    A manager needs several iterations of its event loop to read a batch, however small the batch is. gRPC's own flow
+    control counts only bytes, so it would let minutes of small batches pile up before an overloaded manager. This class
+    therefore waits for an acknowledgement after each window of batches, and the messages that are queued meanwhile form
+    one batch. The window doubles after a prompt acknowledgement, and shrinks to one batch after a slow one.
+    """
+
+    def __init__(self, call: Any) -> None:
+        self._call = call
+        self._window = 1
+        self._unacknowledged = 0
+        #: Reads the acknowledgement that was last asked for.
+        self._ack: asyncio.Task[None] | None = None
+
+    async def write(self, batch: raft_pb2.RaftMessageBatch) -> None:
+        """Writes a batch, and returns when the next one may be written.
+
+        Raises:
+            TimeoutError: The peer did not accept or acknowledge the batch in time.
+        """
+        self._unacknowledged += 1
+        if self._ack is None:
+            # A manager of version 0.2.0 never acknowledges, so flow control starts with the first acknowledgement.
+            await self._write_asking_for_ack(batch)
+        elif self._ack.done() and self._unacknowledged >= self._window:
+            await self._write_asking_for_ack(batch)
+            written_s = time.monotonic()
+            async with asyncio.timeout(_ACK_TIMEOUT_S):
+                await self._ack
+            is_slow = time.monotonic() - written_s > _SLOW_ACK_S
+            self._window = 1 if is_slow else min(2 * self._window, _MAX_WINDOW)
+            self._unacknowledged = 0
+        else:
+            await self._write(batch)
+
+    def close(self) -> None:
+        """Stops waiting for an acknowledgement."""
+        if self._ack is not None:
+            self._ack.cancel()
+
+    async def _write_asking_for_ack(self, batch: raft_pb2.RaftMessageBatch) -> None:
+        batch.wants_ack = True
+        # Read while writing, so that a sender whose own event loop is slow does not wait for that loop twice.
+        self._ack = asyncio.create_task(self._read_ack(), name="raft-ack")
+        await self._write(batch)
+
+    async def _write(self, batch: raft_pb2.RaftMessageBatch) -> None:
+        async with asyncio.timeout(_WRITE_TIMEOUT_S):
+            await self._call.write(batch)
+
+    async def _read_ack(self) -> None:
+        with contextlib.suppress(grpc.aio.AioRpcError):  # `Peer` notices that the stream has ended.
+            await self._call.read()
 
 
 class Peer:
@@ -138,6 +202,7 @@ class Peer:
         """Opens a stream to the peer and sends the queued messages in batches, until it breaks and this raises."""
         call: Any = cast("Any", RaftStub(self.channel)).Stream()
         call.add_done_callback(lambda _call: self._wake.set())
+        flow = _FlowControl(call)
         first = True
         try:
             while True:
@@ -148,14 +213,14 @@ class Peer:
                     if first:
                         batch.sender_address = self._own_address
                         first = False
-                    async with asyncio.timeout(_WRITE_TIMEOUT_S):
-                        await call.write(batch)
+                    await flow.write(batch)
                     self._backoff_s = _BACKOFF_FIRST_S
                 if call.done():
                     raise _StreamEnded(await call.code())
         except asyncio.InvalidStateError:  # the stream closed during a write
             raise _StreamEnded(await call.code()) from None
         finally:
+            flow.close()
             call.cancel()
 
     def _take_batch(self) -> raft_pb2.RaftMessageBatch:

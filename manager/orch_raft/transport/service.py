@@ -67,9 +67,8 @@ class RaftService:
                 raise NotFound("cannot accept messages from this member", "it was removed from the cluster")
             receiver.messages_arrived(messages)
             await receiver.wait_for_room()
-        acks: tuple[raft_pb2.RaftStreamAck, ...] = ()  # gRPC needs a generator, but no acks are sent
-        for ack in acks:
-            yield ack
+            if batch.wants_ack:
+                yield raft_pb2.RaftStreamAck()
 
     async def Snapshot(  # noqa: N802  # gRPC method name
         self, request_iterator: AsyncIterator[raft_pb2.RaftSnapshotChunk], context: Any
