@@ -80,13 +80,13 @@ def _is_read(path: str, request: object) -> bool:
     return method_at(path).retried
 
 
-async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
+async def _probe(channel: grpc.aio.Channel, *, stale: bool, timeout_s: float) -> bool:
     """Probes a manager, and returns whether it responds and, unless `stale` is set, has a quorum.
 
     A permission error counts as a response.
     """
     try:
-        await ControlStub(channel).List(probe_request(stale=stale), timeout=PROBE_TIMEOUT_S)
+        await ControlStub(channel).List(probe_request(stale=stale), timeout=timeout_s)
     except grpc.aio.AioRpcError as error:
         return error.code() not in _NO_RESPONSE
     return True
@@ -100,7 +100,9 @@ def _check_open(channel: grpc.aio.Channel) -> None:
 class _Watchdog:
     """Probes the manager while a gRPC call is idle, and cancels the call if too many probes in a row fail.
 
-    A call that can be retried or reopened (`can_resume`) is cancelled sooner than other calls.
+    A probe counts as missed for each `PROBE_TIMEOUT_S` without an answer. It stays open meanwhile, because a late
+    answer shows that the manager is only slow. A call that can be retried or reopened (`can_resume`) is cancelled
+    sooner than other calls.
     """
 
     def __init__(
@@ -162,26 +164,35 @@ class _Watchdog:
 
     async def _answers(self) -> bool:
         if time.monotonic() - self.answered_s.get(self._manager, -PROBE_INTERVAL_S) >= PROBE_INTERVAL_S:
-            if not await _probe(self._channel, stale=self._stale):
+            if not await _probe(self._channel, stale=self._stale, timeout_s=self._limit * PROBE_TIMEOUT_S):
                 return False
             self.answered_s[self._manager] = time.monotonic()
         return True
 
     async def _cancel_when_silent(self, call: Any) -> None:
         misses = 0
-        while misses < self._limit:
-            seen = self.messages
-            if misses == 0:
-                await asyncio.sleep(PROBE_INTERVAL_S)
-            elif misses == _MISSES_SUSPECT:
-                self._on_notice(Notice(f"the manager at {self._manager} {self._symptom}; waiting"))
-            due_s = time.monotonic() + PROBE_TIMEOUT_S
-            if self.messages != seen or await self._answers():
-                misses = 0
-                continue
-            # Wait out the probe's timeout, because probes can fail immediately during an election.
-            await asyncio.sleep(due_s - time.monotonic())
-            misses = misses + 1 if self.messages == seen else 0
+        probe: asyncio.Task[bool] | None = None
+        try:
+            while misses < self._limit:
+                seen = self.messages
+                if misses == 0:
+                    await asyncio.sleep(PROBE_INTERVAL_S)
+                elif misses == _MISSES_SUSPECT:
+                    self._on_notice(Notice(f"the manager at {self._manager} {self._symptom}; waiting"))
+                if self.messages != seen:
+                    continue
+                due_s = time.monotonic() + PROBE_TIMEOUT_S
+                if probe is None or probe.done():
+                    probe = asyncio.create_task(self._answers(), name="manager-probe")
+                await asyncio.wait([probe], timeout=PROBE_TIMEOUT_S)
+                if probe.done() and not probe.result():
+                    # Wait out the probe's timeout, because probes can fail immediately during an election.
+                    await asyncio.sleep(due_s - time.monotonic())
+                is_alive = self.messages != seen or (probe.done() and probe.result())
+                misses = 0 if is_alive else misses + 1
+        finally:
+            if probe is not None:
+                probe.cancel()
         call.cancel()
 
 
@@ -240,7 +251,8 @@ class FailoverChannel:
             while waiting or probes:
                 if waiting:
                     name = waiting.pop(0)
-                    probes[asyncio.create_task(_probe(self._channels[name], stale=stale))] = name
+                    probing = _probe(self._channels[name], stale=stale, timeout_s=PROBE_TIMEOUT_S)
+                    probes[asyncio.create_task(probing)] = name
                 done, _ = await asyncio.wait(probes, timeout=PROBE_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
                 for probe in done:
                     name = probes.pop(probe)

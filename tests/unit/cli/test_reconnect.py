@@ -11,7 +11,7 @@ import pytest
 
 from orch._connection import failover, reconnect
 from orch_model.log_cursor import LogCursor
-from orch_proto.control_pb2 import ListRequest, LogsRequest, RemoveStackRequest
+from orch_proto.control_pb2 import ListRequest, LogsRequest, RemoveStackRequest, RemoveStackResponse
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import LogLine, LogsOptions
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
@@ -53,6 +53,24 @@ class FreezingControl(FakeControl):
         await self.List(request, context)
 
 
+class SlowControl(FakeControl):
+    """A manager that answers every probe late, and a removal only after it has answered three probes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._answers = asyncio.Semaphore(0)
+
+    async def List(self, request: Any, context: Any) -> Any:  # noqa: N802
+        await asyncio.sleep(4 * failover.PROBE_TIMEOUT_S)
+        self._answers.release()
+        return await super().List(request, context)
+
+    async def RemoveStack(self, _request: Any, _context: Any) -> Any:  # noqa: N802
+        for _ in range(3):
+            await self._answers.acquire()
+        return RemoveStackResponse()
+
+
 def test_a_frozen_manager_does_not_confirm_a_deploy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All tasks ran when the manager last spoke, but the deploy reports the lost contact and not success."""
     monkeypatch.setattr(reconnect, "RECONNECT_S", 0)
@@ -79,6 +97,21 @@ def test_reads_move_to_another_manager_and_writes_are_not_repeated(
             assert len((await stub.List(ListRequest(kind=OBJECT_KIND_NODE))).objects) == 1
             with pytest.raises(OutcomeUnknown, match="lost contact with the manager at alive"):
                 await stub.RemoveStack(RemoveStackRequest(name="shop"))
+
+    asyncio.run(scenario())
+
+
+def test_a_call_waits_for_a_slow_manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A late answer to a probe shows that the manager is alive, so the call goes on."""
+    monkeypatch.setattr(failover, "PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(failover, "_MISSES_LOST", 400)
+
+    async def scenario() -> None:
+        async with serving(tmp_path, SlowControl()), unix_channel(tmp_path / "manager.sock") as slow:
+            channel: Any = failover.FailoverChannel({"slow": slow}, stale=False)
+            stub: Any = ControlStub(channel)
+            assert await stub.RemoveStack(RemoveStackRequest(name="shop")) == RemoveStackResponse()
 
     asyncio.run(scenario())
 
