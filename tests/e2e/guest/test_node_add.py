@@ -48,8 +48,7 @@ def test_three_hosts_become_a_cluster_and_are_upgraded(tmp_path: Path, busybox: 
     with booted(3, tmp_path, with_pypi=False) as hosts:
         prepare_logins(*hosts)
         assert "orch node add" in hosts[0].install()
-        # On these slow hosts, init may stop waiting before the manager is up.
-        hosts[0].run("orch cluster init", check=False)
+        hosts[0].run("orch cluster init")
         wait_for(lambda: "Ready" in hosts[0].run("orch node ls", check=False), "the first node", LIMIT_S)
         for step in (refuse_unsuitable_hosts, add_after_an_interruption, repeat_the_addition):
             print(time.strftime("%T"), step.__name__, flush=True)
