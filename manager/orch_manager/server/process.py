@@ -195,14 +195,14 @@ class Manager:
         calls = NodeCallClient(self.registry)
         self._certificates = CertificateCheck(self.store, self._clock)
         broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
-        transfers = VolumeTransferApi(self.registry, broker, calls, options.node_id)
+        permits = NodePermits()
+        image_copies = ImageCopies(self.store, calls, broker, permits, self._clock)
+        transfers = VolumeTransferApi(self.registry, broker, calls, image_copies, options.node_id)
         snapshots = SnapshotCleaner(self.registry, broker, calls, transfers.snapshot_locks)
         inventory = VolumeInventory(self.registry, calls, snapshots)
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
         peers = Peers(self._channels.get) if self._channels is not None else None
         self._census = Census(self.store)
-        permits = NodePermits()
-        image_copies = ImageCopies(self.store, calls, broker, permits, self._clock)
         cluster = ClusterApi(
             self.store,
             self.leader,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
+from unittest.mock import patch
 
 import pytest
 
+from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state.volumes.copies import locked_copies
 from orch_manager.volumes.operations import locks
 from orch_manager.volumes.operations.planning import Plan
@@ -50,6 +52,24 @@ async def test_a_move_finishes_after_its_client_has_left(cluster: SimulatedClust
     assert "Stopping shop_db.1" in messages
     assert places(cluster) == ["node1"]
     assert phases(cluster) == [Operation.PHASE_SUCCEEDED]
+
+
+@simulated
+async def test_a_move_fetches_the_images_while_the_tasks_run(cluster: SimulatedCluster) -> None:
+    """A new node has no images, and fetching them would prolong the downtime. A failed fetch does not stop the move."""
+    fetched = []
+
+    async def bring(node_id: str, _image_id: str, name: str, _login: object) -> None:
+        await asyncio.sleep(300)
+        fetched.append((node_id, name, places(cluster), bool(locked_copies(cluster.store))))
+        raise NotFound("cannot copy it", "no node has it")
+
+    calling_as(LOCAL, "Control/TransferVolume")
+    with willing_nodes(), patch.object(ImageCopies, "bring", side_effect=bring):
+        outputs = [output async for output in cluster.manager.control.transfers.transfer(move())]
+    assert fetched == [("node1", "db:1", ["node2"], False)]
+    assert "node1 could not fetch the image db:1 in advance: no node has it" in [each.warning for each in outputs]
+    assert places(cluster) == ["node1"]
 
 
 @simulated

@@ -11,6 +11,7 @@ from typing import Final
 
 from orch_manager.authorization.lookup import resolve
 from orch_manager.relay.transfer_streams import NodeEnd
+from orch_manager.state.logins import credentials_for
 from orch_manager.state.volumes.copies import (
     CURRENT,
     DIVERGED,
@@ -28,13 +29,15 @@ from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.operations.execution import Execution
 from orch_manager.volumes.operations.planner import Planner
 from orch_manager.volumes.operations.planning import Plan
+from orch_manager.volumes.standbys.images import images_of
 from orch_manager.volumes.standbys.sending import refresh_during_move, send_snapshot
 from orch_model.nodes import disk_failure
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
+from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import Progress, RelayCall, VolumeReadCall, VolumeReport, VolumeWriteCall
 from orch_proto.objects_pb2 import Node, Operation, VolumeStandby
-from orch_rpc.errors import FailedPrecondition, Unavailable
+from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 from orch_support.cancellation import first_error_group
 
 #: The most snapshots that a move sends before it stops the tasks, which may write as fast as it sends.
@@ -157,6 +160,9 @@ class PreparedMove:
 
 async def execute_move(execution: Execution, plan: Plan) -> None:
     """Sends what it can while the tasks run, then stops them, sends the rest and switches to the target."""
+    # A failover must not wait for a registry, and its standby has fetched the images already.
+    if execution.planner.request.kind == VolumeTransfer.KIND_MOVE:
+        await _fetch_images(execution, plan)
     async with execution.planner.leader.snapshot_locks.take_over(plan.subvolumes), AsyncExitStack() as stack:
         async with _watching_pool(execution, plan):
             plan, prepared = await prepare_move(execution, stack, plan)
@@ -171,6 +177,20 @@ async def execute_move(execution: Execution, plan: Plan) -> None:
             writers += await execution.stage_snapshot(stack, plan, prepared.snapshot_writes, last.snapshot_id)
         await execution.switch(plan, writers)
     await execution.finish(plan, sizes)
+
+
+async def _fetch_images(execution: Execution, plan: Plan) -> None:
+    """Has the target fetch the tasks' images, which a new node lacks, so that the tasks are not down meanwhile."""
+    node = execution.planner.node_name(plan.target)
+    images = await execution.planner.read(images_of, plan.volumes, plan.source)
+    if images:
+        execution.streams.say(f"Preparing the images on {node}")
+    for image in images:
+        login = credentials_for(execution.store, image.name, owner_id=image.owner_id)
+        try:
+            await execution.planner.leader.image_copies.bring(plan.target, image.digest, image.name, login)
+        except OrchError as error:  # A task that needs the image tries again when it starts.
+            await execution.warn(f"{node} could not fetch the image {image.name} in advance: {error.why or error.what}")
 
 
 @asynccontextmanager

@@ -15,6 +15,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.copies import (
@@ -67,6 +68,7 @@ class LeaderParts:
     registry: SessionRegistry
     broker: RelayBroker
     node_calls: NodeCallClient
+    image_copies: ImageCopies
     runner: OperationRunner
     snapshot_locks: SnapshotLocks
     node_id: str

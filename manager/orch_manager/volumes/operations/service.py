@@ -13,6 +13,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state.volumes.copies import CURRENT, copy_on
 from orch_manager.store.request_threads import in_thread
 from orch_manager.volumes import mounts
@@ -56,16 +57,22 @@ class VolumeTransferApi:
         registry: the agents' sessions, and through them the store.
         broker: opens relays to nodes.
         node_calls: asks nodes about their volumes.
+        image_copies: makes nodes fetch images.
         node_id: this manager's node.
     """
 
     def __init__(
-        self, registry: SessionRegistry, broker: RelayBroker, node_calls: NodeCallClient, node_id: str
+        self,
+        registry: SessionRegistry,
+        broker: RelayBroker,
+        node_calls: NodeCallClient,
+        image_copies: ImageCopies,
+        node_id: str,
     ) -> None:
         self._store = registry.store
         self.runner = OperationRunner(registry.store, registry.ids)
         self.snapshot_locks = SnapshotLocks(registry.store)
-        self._parts = LeaderParts(registry, broker, node_calls, self.runner, self.snapshot_locks, node_id)
+        self._parts = LeaderParts(registry, broker, node_calls, image_copies, self.runner, self.snapshot_locks, node_id)
         self.conversions = Conversions(self._parts)
         self.fail_over = partial(failovers.fail_over, self._parts)
         self.send_last_snapshots = partial(shutdowns.send_last_snapshots, self._parts)

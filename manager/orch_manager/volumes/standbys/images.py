@@ -6,7 +6,7 @@ The node's garbage collection keeps them, like all images of services and their 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from orch_manager import background
@@ -18,7 +18,6 @@ from orch_manager.state.logins import credentials_for
 from orch_manager.state.pods import member_examples
 from orch_manager.state.volumes.copies import node_name
 from orch_manager.store.tables import StoreReader
-from orch_manager.volumes.groups import VolumeGroup
 from orch_model.images.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.backups_pb2 import LastingFailure
@@ -41,9 +40,9 @@ class UsedImage:
     owner_id: str
 
 
-def images_of(reader: StoreReader, group: VolumeGroup) -> frozenset[UsedImage]:
-    """Returns the images of the tasks that mount a group, of their pods, and of their rollbacks."""
-    tasks = dependent_tasks(reader, group.volumes, group.node_id)
+def images_of(reader: StoreReader, volumes: Collection[str], node_id: str) -> frozenset[UsedImage]:
+    """Returns the images of the tasks that mount these volumes on a node, of their pods, and of their rollbacks."""
+    tasks = dependent_tasks(reader, volumes, node_id)
     tasks += [example for task in tasks for example in member_examples(reader, task)]
     images = set()
     for task in tasks:

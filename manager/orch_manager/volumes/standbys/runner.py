@@ -240,7 +240,8 @@ class _Runner:
         except OrchError as error:
             suitable = error
         is_on_btrfs = all(copy.is_subvolume for copy in copies)
-        return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs, placement_failure)
+        images = images_of(reader, group.volumes, group.node_id)
+        return _Plan(group, suitable, standby.node_id, images, is_on_btrfs, placement_failure)
 
     def _suitable_nodes(self, group: VolumeGroup) -> tuple[list[str], LastingFailure | None]:
         """Returns the nodes that could have a group's standby, and a warning if none has room for the tasks.
