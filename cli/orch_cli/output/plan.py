@@ -115,8 +115,12 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
 
 def format_plan(name: str, response: PlanStackResponse, *, with_compose_differences: bool = True) -> list[str]:
     """Returns the lines that ``orch plan`` prints: the changes, the placement of tasks, and the privileges."""
-    lines = format_changes(response.changes)
-    lines += [f"? service {each}: restarts if its build produces a new image" for each in response.built_services]
+    # A built service without other changes gets a single line, which then has its remark.
+    remarks = {change.name: change.remark for change in response.changes if _is_only_built(change, response)}
+    lines = format_changes(change for change in response.changes if not _is_only_built(change, response))
+    for service in response.built_services:
+        remark = _in_parentheses(remarks.get(service, ""))
+        lines.append(f"? service {service}: restarts if its build produces a new image{remark}")
     if response.built_services:
         lines.append("  A plan does not build, so it counts these as changes; --no-build leaves them out")
     lines = lines or [f"Nothing would change in stack {name}"]
@@ -134,6 +138,11 @@ def format_plan(name: str, response: PlanStackResponse, *, with_compose_differen
     if any(grant.needs_confirmation for grant in response.grants):
         lines.append("The deploy asks before it grants root on a node, unless you add --grant")
     return lines
+
+
+def _is_only_built(change: ObjectChange, response: PlanStackResponse) -> bool:
+    is_kept_service = change.kind == ObjectKind.OBJECT_KIND_SERVICE and change.change == CHANGE_KIND_NONE
+    return is_kept_service and change.name in response.built_services
 
 
 def _summary(placement: PlacementPlan) -> str:

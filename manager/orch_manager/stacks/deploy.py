@@ -186,7 +186,8 @@ class DeploymentPlanner:
         """Adds each admitted service, and the other members of its pod, to the deployment as new, changed or kept."""
         members = [Member(write.spec, write.current) for write in writes]
         members += number_pods(self._reader, members, self._context().pruned)
-        stop_first_reasons = infer_update_settings(self._reader, members, self._image_volumes)
+        unbuilt = self._request.images_to_build
+        stop_first_reasons = infer_update_settings(self._reader, members, self._image_volumes, unbuilt)
         for member in members:
             if self._is_restored_work(member.spec, member.current) and not self._request.rollback.run_jobs:
                 self._restore_as_completed(member.spec, member.current)
@@ -195,7 +196,8 @@ class DeploymentPlanner:
             self._result.updates += reclaimed_copies(self._reader, self._request, member.spec)
             self._describe_anonymous_volumes(member.spec)
             name = member.spec.annotations.name
-            if name in self._replaced and name in stop_first_reasons:
+            may_be_rebuilt = member.current is not None and member.spec.task.container.image in unbuilt
+            if (name in self._replaced or may_be_rebuilt) and name in stop_first_reasons:
                 change = self._result.changes[-1]
                 change.remark = change.remark or f"stop-first, because {stop_first_reasons[name]}"
         if self._restored is not None:

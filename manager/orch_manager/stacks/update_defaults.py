@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.releases.pod_revisions import Member, group_pods
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.pods import pod_services
 from orch_manager.store.tables import StoreReader
 from orch_model.services import effects
@@ -29,14 +30,17 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 ImageVolumes = Mapping[str, Sequence[str]]
 
 
-def infer_update_settings(reader: StoreReader, members: Sequence[Member], volumes: ImageVolumes) -> dict[str, str]:
+def infer_update_settings(
+    reader: StoreReader, members: Sequence[Member], volumes: ImageVolumes, unbuilt: Collection[str]
+) -> dict[str, str]:
     """Adds the safe defaults to the admitted specs of a deploy, which have only the settings that the user wrote.
 
     The settings are inferred only for a new revision. Any other service keeps its stored settings, so that deploying an
     unchanged file changes nothing.
 
     Returns:
-        By name, why each service that takes traffic must stop first, unless its file sets the order.
+        By name, why each service that takes traffic must stop first, unless its file sets the order. This includes the
+        unchanged services whose image is `unbuilt`, because the build that a plan leaves out may change them.
     """
     needed = needed_services(member.spec for member in members)
     reasons = {}
@@ -45,18 +49,26 @@ def infer_update_settings(reader: StoreReader, members: Sequence[Member], volume
             if current is not None and effects.is_same_task_spec(current.spec, spec):
                 _keep_stored_defaults(spec, current.spec)
         spec, current = pod[0]
+        has_traffic = any(takes_traffic(member.spec, needed) for member in pod)
         if current is not None and effects.is_same_task_spec(current.spec, spec):
+            if has_traffic and spec.task.container.image in unbuilt:
+                reasons |= _infer_for_traffic(copy_spec(spec), _disqualification(reader, pod, volumes))
             if current.spec.HasField("inferred"):
                 add_inferred(spec, qualifies=current.spec.inferred.qualifies)
             _keep_stored_defaults(spec, current.spec)
-        elif any(takes_traffic(member.spec, needed) for member in pod):
-            reason = _disqualification(reader, pod, volumes)
-            add_inferred(spec, qualifies=not reason)
-            if not spec.update.order:
-                reasons[spec.annotations.name] = reason or f"it uses {exclusive_resources(spec)[0]}"
+        elif has_traffic:
+            reasons |= _infer_for_traffic(spec, _disqualification(reader, pod, volumes))
         else:
             add_inferred(spec, qualifies=False)
     return reasons
+
+
+def _infer_for_traffic(spec: ServiceSpec, disqualification: str) -> dict[str, str]:
+    """Adds the defaults to a service that takes traffic. If it must stop first, returns the reason under its name."""
+    add_inferred(spec, qualifies=not disqualification)
+    if spec.update.order:
+        return {}
+    return {spec.annotations.name: disqualification or f"it uses {exclusive_resources(spec)[0]}"}
 
 
 def review_inferred_settings(spec: ServiceSpec, stored: ServiceSpec, volumes: ImageVolumes) -> None:

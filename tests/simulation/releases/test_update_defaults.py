@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import orch
-from orch_cli.output.plan import change_lines
+from orch_cli.output.plan import change_lines, format_plan
 from orch_manager.state.objects import copy_spec
 from orch_model.services.rollouts import was_rolled_back
 from orch_model.services.update_defaults import KEYS, as_written
@@ -115,6 +115,23 @@ def test_only_a_stateless_server_starts_first(case: str) -> None:
             assert history.most_in_slot == (2 if expected[0] == START_FIRST else 1)
             change = await planned(cluster, update)
             assert (change.change, change.remark) == (CHANGE_KIND_NONE, "")
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("case", ["route", "no traffic", "volume", "written start-first"])
+def test_the_plan_says_why_a_rebuilt_service_would_stop_first(case: str) -> None:
+    """A plan does not build, so the service looks unchanged if only its source code has changed."""
+    web, others, _, reason = CASES[case]
+
+    async def scenario() -> None:
+        async with running(stack(web, others)) as cluster:
+            request = ApplyStackRequest(spec=stack(web, others), images_to_build=["box"])
+            plan = await cluster.manager.control.stacks.plan(request)
+            plan.built_services.append("shop_web")
+            remark = f" (stop-first, because {reason})" if reason else ""
+            lines = [line for line in format_plan("shop", plan) if "service shop_web" in line]
+            assert lines == [f"? service shop_web: restarts if its build produces a new image{remark}"]
 
     run(scenario())
 
