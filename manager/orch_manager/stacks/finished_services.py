@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from orch_manager.admission.services import ServiceWrite
 from orch_manager.stacks.parts import Deployment
+from orch_model.services.modes import is_job
 from orch_proto.control_pb2 import CHANGE_KIND_NONE, CHANGE_KIND_UPDATE, ApplyStackRequest
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
@@ -19,7 +20,7 @@ def note_exit_differences(result: Deployment, writes: Iterable[ServiceWrite], re
         # A plan counts an image that is yet to be built as new, but the build may change nothing.
         is_unbuilt = write.spec.task.container.image in request.images_to_build
         may_stay = is_unbuilt or change.change in (CHANGE_KIND_NONE, CHANGE_KIND_UPDATE)
-        if write.current and write.current.has_completed and may_stay:
+        if write.current and write.current.has_completed and not is_job(write.current) and may_stay:
             change.compose_differences.append(
                 "It has finished, and a deploy runs it again only if it has changed. "
                 f"To run it again, use `orch service restart {name}`."

@@ -11,7 +11,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import CHANGE_KIND_NONE, ApplyStackRequest, ObjectChange
 from orch_proto.objects_pb2 import Node, Task
 from support.compose.loading import load
-from support.simulation.shop_harness import Cluster, deployed
+from support.simulation.shop_harness import Cluster, deployed, roll_back
 from support.simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow
@@ -119,5 +119,23 @@ def test_a_finished_service_stays_finished_when_its_node_is_removed() -> None:
             await cluster.store.update(lambda transaction: transaction.delete(Node, node_id), reason="remove")
             await asyncio.sleep(3600)
             assert not cluster.running()
+
+    run(scenario())
+
+
+def test_the_plan_does_not_say_that_a_job_stays_finished() -> None:
+    """Every deploy runs a job again, even if a rollback has marked the job as completed."""
+
+    async def scenario() -> None:
+        async with deployed() as cluster:
+            job = file("deploy: {mode: replicated-job}")
+            for release in (job, file("deploy: {mode: replicated-job}, environment: {A: b}")):
+                await deploy(cluster, release)
+                assert not await is_restarted(cluster)
+            await roll_back(cluster)
+            job.images_to_build.append("x")
+            change = await planned(cluster, job)
+            assert [field.path for field in change.fields] == ["job run"]
+            assert "only if it has changed" not in " ".join(change.compose_differences)
 
     run(scenario())
