@@ -129,6 +129,17 @@ def test_the_refusal_of_a_second_rollback_suggests_an_earlier_release() -> None:
     run(scenario())
 
 
+def test_the_release_that_adds_init_is_not_told_to_add_it() -> None:
+    """The tasks that it replaces have no init process yet, so they are killed for the last time."""
+    killed = Task(status={"outlasted_grace_period": True})
+    service = Service()
+    assert "set `init: true`" in next(rollout_warnings(service, [killed], 0))
+    service.spec.task.container.init = True
+    assert not list(rollout_warnings(service, [killed], 0))
+    killed.spec.container.init = True
+    assert "handle the signal" in next(rollout_warnings(service, [killed], 0))
+
+
 def test_killed_tasks_of_a_rolled_back_revision_cause_no_warning() -> None:
     """They may have waited for requests that hung. An ordinary update does warn about the tasks that it replaces."""
 
