@@ -70,8 +70,9 @@ class HealthMonitor:
             tracker.record_health(health)
             if health.state == types.HEALTH_STATE_UNHEALTHY:
                 tracker.report()  # Takes the task out of load balancing while it is being stopped.
-                output = f": {health.last_output.strip()[-200:]}" if health.last_output.strip() else ""
-                message = f"unhealthy: {health.failing_streak} health checks in a row failed{output}"
+                message = f"unhealthy: {health.failing_streak} health checks in a row failed"
+                if output := " ".join(health.last_output.split()):
+                    message += f": {output[-200:]}"
                 return TaskFailure(message, types.FAILURE_REASON_UNHEALTHY)
             if health.state == types.HEALTH_STATE_HEALTHY and before.state != types.HEALTH_STATE_HEALTHY:
                 await on_healthy()

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 from pathlib import Path
+from unittest.mock import patch
 from weakref import WeakValueDictionary
 
 import pytest
@@ -19,6 +20,7 @@ from orch_agent.task.health import HealthPlan
 from orch_agent.task.record import TaskRecords
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_runtime.protocol import ExecResult
 from orch_support.clock import now_unix_ms
 from support.agent.scripted import UNUSED_PID, ScriptedPreparer, ScriptedRuntime, make_harness, play
 
@@ -209,6 +211,20 @@ def test_health_check_gates_the_running_state(tmp_path: Path) -> None:
         assert "probe returned 1" in last.error
         assert last.health.state == types.HEALTH_STATE_UNHEALTHY
         assert runtime.signals == [signal.SIGTERM]
+
+    play(scenario)
+
+
+def test_the_error_of_an_unhealthy_task_is_one_line(tmp_path: Path) -> None:
+    """Tables and `orch status` would show the line breaks and tabs of a probe's output as escape sequences."""
+    plan = HealthPlan(("check",), 0.01, 1.0, 1, 0.0, 0.01)
+
+    async def scenario() -> None:
+        harness = make_harness(tmp_path, preparer=ScriptedPreparer(health=plan))
+        result = ExecResult(exit_code=1, output="Usage:\n\t-p PORT\n")
+        with patch.object(ScriptedRuntime, "execute", return_value=result):
+            await harness.controller.run()
+        assert harness.reported[-1].error.endswith("failed: Usage: -p PORT")
 
     play(scenario)
 
