@@ -53,12 +53,18 @@ async def remaining_steps(
             steps.append(f"Container {name} was lost with its node. Before you run it again: orch rm --force {name}")
         if any(service.spec.endpoint.routes for service in services):
             steps.append("Point DNS away from the lost hosts, for the host names in: orch route ls")
+        steps.append(
+            "Contexts that name a lost host no longer work. To connect your laptop to this host, run this on the "
+            "laptop: orch context create NAME --endpoint ssh://USER@HOST && orch context use NAME"
+        )
     for volume in (await absent_volumes(client, node_id)).values():
         steps.append(_volume_step(volume, failures))
     for stack in sorted({each.spec.annotations.labels[NAMESPACE_LABEL] for each in services if is_stopped(each)}):
         steps.append(f"Stack {stack} had stopped services at the backup. To start them: orch stack start {stack}")
     if await client.cluster.users():
         steps.append("Users who were removed after the backup are valid again. Check them: orch user ls")
+        if has_lost_hosts:
+            steps.append("Give each user and CI pipeline a context with this host's address: orch user renew NAME")
     if is_in_recovery_mode(cluster):
         steps.append(
             "Unless this is a rehearsal, keep the old managers switched off. They would run your services a second "

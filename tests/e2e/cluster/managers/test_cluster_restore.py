@@ -144,7 +144,11 @@ def test_the_worker_of_two_servers_replaces_its_manager(tmp_path: Path, busybox:
             )
             killed.kill()
         output = playground.orch(*command.split(), limit_s=120).stdout
-        assert re.findall(r"\d\. .*: orch (.*)", output) == ["cluster leave --force", "backup resume --force"]
+        assert re.findall(r"\d\. .*: orch (.*)", output) == [
+            "context create NAME --endpoint ssh://USER@HOST && orch context use NAME",
+            "cluster leave --force",
+            "backup resume --force",
+        ]
         wait_for(lambda: not playground.orch("exec", "shop_app", "pidof", "sleep", node=2, ok=False).status, "app", 60)
         assert len(playground.tasks("shop_app")) == 1
         assert playground.orch("exec", "shop_db", "cat", "/data/orders", node=2).stdout == "tea\ntea\n"
