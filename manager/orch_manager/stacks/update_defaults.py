@@ -43,7 +43,7 @@ def infer_update_settings(
         unchanged services whose image is `unbuilt`, because the build that a plan leaves out may change them.
     """
     needed = needed_services(member.spec for member in members)
-    reasons = {}
+    reasons: dict[str, str] = {}
     for pod in group_pods({member.spec.annotations.name: member for member in members}):
         for spec, current in pod[1:]:
             if current is not None and effects.is_same_task_spec(current.spec, spec):
