@@ -29,6 +29,8 @@ from support.cluster.playground_driver import MODULES, Playground, command_line
 
 SETTLE_S = 10.0
 SAMPLE_INTERVAL_S = 0.5
+#: The argument of the fork server, and of the helpers that it forks.
+FORK_SERVER = "orch_agent.helpers.fork_server"
 FRESH, PEAK, SETTLED = "of a fresh node", "at the peak", "settled after work"
 
 
@@ -51,6 +53,8 @@ def by_part(playground: Playground) -> dict[str, list[int]]:
         part = next((name for name, module in MODULES.items() if module in args), None)
         if "orch-fork" in args or "orch-pipes" in args:
             part = "supervisor"
+        if FORK_SERVER in args:  # Helpers join their owner's cgroup, where they would count as tasks.
+            part = "helpers"
         if part is None:
             part = "tasks" if pid in tasks else "others"
             if any(word.endswith("/orchd") for word in args):

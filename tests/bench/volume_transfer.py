@@ -21,6 +21,7 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison
+from bench.memory import FORK_SERVER
 from bench.playground_setup import bench_playground, summary
 from orch_playground.processes import ProcessId
 from support.cluster.playground_driver import ORCH, Playground, command_line, wait_for
@@ -103,6 +104,18 @@ def shell(command: str) -> float:
     return time.monotonic() - started_s
 
 
+def children(pid: int) -> list[int]:
+    """Returns the children of a process's main thread, or none if it has exited."""
+    with suppress(OSError):
+        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return []
+
+
+def is_helper(pid: int) -> bool:
+    """Returns whether a process is the fork server, or a fork that has not executed another program."""
+    return FORK_SERVER in command_line(pid)
+
+
 def peak_memory(playground: Playground, command: str) -> dict[str, int]:
     """Runs a command, and returns the largest resident size in MiB of each kind of process that it involves."""
     fixed: list[tuple[str, ProcessId]] = [("manager", playground.process("manager"))]
@@ -113,8 +126,8 @@ def peak_memory(playground: Playground, command: str) -> dict[str, int]:
         while client.poll() is None:
             pids = [("client", client.pid), *((name, each.pid) for name, each in fixed)]
             for _, daemon in fixed[1:]:
-                children = Path(f"/proc/{daemon.pid}/task/{daemon.pid}/children").read_text().split()
-                pids += [("helper", int(pid)) for pid in children if "_helper" in str(command_line(int(pid)))]
+                servers = [pid for pid in children(daemon.pid) if is_helper(pid)]
+                pids += [("helper", pid) for server in servers for pid in children(server) if is_helper(pid)]
             for name, pid in pids:
                 with suppress(OSError):
                     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
