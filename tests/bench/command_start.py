@@ -1,4 +1,7 @@
-"""Times short commands, including the start of Python. The baseline is docker, talking to the same cluster.
+"""Times short commands, including the start of Python.
+
+First, each product lists the same running application: `orch service ls`, and `docker service ls` and
+`docker compose ps` on a real dockerd. Then `orch` and `docker` run more commands, and both talk to orch.
 
 PYTHONPATH=tests tests/isolated.sh .venv/bin/python tests/bench/command_start.py
 """
@@ -13,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench import comparison
+from bench import dockerd, products
 from bench.playground_setup import SLEEPER, bench_playground, summary
 from support.docker.clients import installed_client
 
@@ -48,7 +51,23 @@ def measure(program: Path, command: str, directory: str) -> tuple[float, float]:
     return children_cpu_s() - cpu_s, time.monotonic() - started_s
 
 
-def main() -> None:
+def compare_products() -> None:
+    """Prints how long each product takes to list its services."""
+    with products.on_one_node() as running:
+        results = {product.name: products.Series() for product in running}
+        for product in running:
+            product.write(product.server(1, replicas=3))
+            product.deploy()
+            with products.requesting(product) as traffic:
+                traffic.wait_for_replicas(1, replicas=3)
+        for product in running * ROUNDS:
+            started_s = time.monotonic()
+            assert "web" in product.run(*product.list_command)
+            results[product.name].times_s.append(time.monotonic() - started_s)
+    products.report("List the services", results)
+
+
+def compare_clients() -> None:
     """Prints the least CPU time of each command, which depends little on load, and the elapsed times."""
     programs = (ORCH, installed_client("docker-29"))
     with bench_playground() as playground, tempfile.TemporaryDirectory() as directory:
@@ -61,9 +80,14 @@ def main() -> None:
             for program in programs:
                 cpu_s, elapsed_s = zip(*(times[program] for times in rounds), strict=True)
                 print(f"{program.name:6} {command:30} CPU {min(cpu_s):.3f} s, elapsed {summary(list(elapsed_s))}")
-            if command == "service ls":
-                ours_s, theirs_s = ([times[program][1] for times in rounds] for program in programs)
-                comparison.report("Run a short command", "docker", ours_s, theirs_s)
+
+
+def main() -> None:
+    """Runs the benchmark."""
+    if reason := dockerd.unavailable_reason():
+        sys.exit(f"no peer: {reason}")
+    compare_products()
+    compare_clients()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The line with which a benchmark hands a result to the chart in docs/internals/benchmarks.md."""
+"""The line with which a benchmark hands a result to `charts.py`."""
 
 from __future__ import annotations
 
@@ -22,12 +22,23 @@ class Comparison:
     unit: str
     ours: float
     theirs: float
+    #: How many requests failed meanwhile on orch and on the competitor, if a client counted them.
+    failed_requests: Sequence[int] | None = None
 
 
-def report(work: str, competitor: str, ours: Sequence[float], theirs: Sequence[float], unit: str = "s") -> None:
+def report(
+    work: str,
+    competitor: str,
+    ours: Sequence[float],
+    theirs: Sequence[float],
+    unit: str = "s",
+    *,
+    failed_requests: tuple[int, int] | None = None,
+) -> None:
     """Prints the medians of both series as a line that `recorded` reads."""
-    medians = (float(f"{median(series):.4g}") for series in (ours, theirs))
-    print(_PREFIX + json.dumps(asdict(Comparison(work, competitor, unit, *medians))), flush=True)
+    our_median, their_median = (float(f"{median(series):.4g}") for series in (ours, theirs))
+    row = Comparison(work, competitor, unit, our_median, their_median, failed_requests)
+    print(_PREFIX + json.dumps(asdict(row)), flush=True)
 
 
 def recorded() -> list[Comparison]:

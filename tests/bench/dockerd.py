@@ -10,6 +10,7 @@ import http.client
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
@@ -19,6 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
+
+from support.docker.clients import installed_client
 
 STACK = """\
 version: "3.8"
@@ -35,10 +38,18 @@ networks:
 """
 START_LIMIT_S = 60.0
 STEP_LIMIT_S = 120.0
+# dockerd would raise the machine's limit of keys and load an AppArmor profile, and containerd would create a directory.
+_START = """
+mount --bind -o ro /proc/sys/kernel /proc/sys/kernel
+for hidden in /run /opt /sys/kernel/security; do [ ! -d $hidden ] || mount -t tmpfs hidden $hidden; done
+ip link set lo up
+exec dockerd "$@"
+"""
+_MANAGER_ADDRESS, _WORKER_ADDRESS = "192.0.2.1", "192.0.2.2"
 
 
 class Docker:
-    """A running dockerd that forms a single-node Swarm."""
+    """A running dockerd."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -55,6 +66,24 @@ class Docker:
         if check and result.returncode != 0:
             raise RuntimeError(f"docker {' '.join(args)}: {result.stderr.decode()}")
         return result.stdout.decode().strip()
+
+    def run_with_plugins(self, *args: str, cwd: Path) -> str:
+        """Runs a recent client that has Compose and buildx, and returns all its output."""
+        plugins = self.directory / "client/cli-plugins"
+        if not plugins.exists():
+            plugins.mkdir(parents=True)
+            for plugin in ("docker-compose", "docker-buildx"):
+                (plugins / plugin).symlink_to(installed_client("compose", plugin))
+        env = os.environ | {"DOCKER_CONFIG": str(plugins.parent), "DOCKER_HOST": f"unix://{self.socket}"}
+        command = [str(installed_client("docker-28")), *args]
+        result = subprocess.run(command, env=env, cwd=cwd, capture_output=True, text=True, check=False)
+        if result.returncode != 0:
+            raise RuntimeError(f"docker {' '.join(args)}: {result.stderr}")
+        return (result.stdout + result.stderr).strip()
+
+    def ip(self, command: str) -> None:
+        """Runs `ip` in the daemon's network namespace."""
+        subprocess.run(["nsenter", f"--net={self.network}", "ip", *command.split()], check=True)
 
     def post(self, path: str, body: dict[str, Any], timeout_s: float) -> None:
         """Makes one call without Docker's client. Raises `RuntimeError` or `OSError` if it fails."""
@@ -148,13 +177,41 @@ def unavailable_reason() -> str | None:
 
 
 @contextmanager
-def swarm(*options: str) -> Iterator[Docker]:
-    """Runs a temporary dockerd in Swarm mode, with the busybox image `bench:1`. `options` are dockerd's."""
+def engine(*options: str) -> Iterator[Docker]:
+    """Runs a temporary dockerd with the busybox image `bench:1`. `options` are dockerd's."""
     with _daemon(["unshare", "--net"], *options) as peer:
         peer.run("import", "--change", "ENV PATH=/bin", "-", "bench:1", stdin=_root_file_system(peer.directory))
+        yield peer
+
+
+@contextmanager
+def swarm(*options: str) -> Iterator[Docker]:
+    """Runs an `engine` as a single-node Swarm."""
+    with engine(*options) as peer:
         peer.run("swarm", "init", "--advertise-addr", "127.0.0.1", "--listen-addr", "127.0.0.1")
         print(f"dockerd {peer.version}", flush=True)
         yield peer
+
+
+@contextmanager
+def manager_and_worker() -> Iterator[tuple[Docker, Callable[[], None]]]:
+    """Runs a Swarm of two nodes. Yields the manager, and a function that cuts the worker's power."""
+    # The open file keeps the worker's namespace alive, so that the manager's link stays up, as it would on a switch.
+    with engine() as manager, engine() as worker, worker.network.open("rb"):
+        manager.ip(f"link add eth0 type veth peer name eth0 netns {worker.pid}")
+        for node, address in ((manager, _MANAGER_ADDRESS), (worker, _WORKER_ADDRESS)):
+            node.ip(f"address add {address}/24 dev eth0")
+            node.ip("link set eth0 up")
+        manager.run("swarm", "init", "--advertise-addr", _MANAGER_ADDRESS)
+        token = manager.run("swarm", "join-token", "--quiet", "worker")
+        worker.run("swarm", "join", "--token", token, f"{_MANAGER_ADDRESS}:2377")
+        _wait(lambda: manager.run("node", "ls", "--format", "{{.Status}}").count("Ready") == 2)
+
+        def cut_power() -> None:
+            worker.ip("address flush dev eth0")  # Otherwise the kernel would close the worker's connections.
+            os.kill(worker.pid, signal.SIGKILL)
+
+        yield manager, cut_power
 
 
 @contextmanager
@@ -182,7 +239,7 @@ def _daemon(unshare: list[str], *options: str) -> Iterator[Docker]:
     daemon = subprocess.Popen(
         [
             *(*unshare, "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
-            *("sh", "-c", 'ip link set lo up; mount -t tmpfs run /run; exec dockerd "$@"', "dockerd"),
+            *("sh", "-ec", _START, "dockerd"),
             *("--data-root", str(directory / "data"), "--exec-root", str(directory / "exec")),
             *("--pidfile", str(directory / "pid"), "--host", f"unix://{peer.socket}"),
             *("--cgroup-parent", f"/{directory.name}", *options),

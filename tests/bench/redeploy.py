@@ -22,7 +22,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from bench import comparison, dockerd
 from bench.playground_setup import bench_playground, summary
 from support.cluster.playground_driver import ORCH, Playground
-from support.docker.clients import installed_client
 
 PROJECT = """\
 name: shop
@@ -88,19 +87,14 @@ def received_bytes(playground: Playground) -> int:
 
 def compare(playground: Playground, laptop: dict[str, str], peer: dockerd.Docker, rounds: int) -> None:
     """Deploys the project with both tools, and then measures the deploys that change nothing."""
-    plugins = peer.directory / "client/cli-plugins"
-    plugins.mkdir(parents=True)
-    for plugin in ("docker-compose", "docker-buildx"):
-        (plugins / plugin).symlink_to(installed_client("compose", plugin))
-    docker = {"DOCKER_CONFIG": str(plugins.parent), "DOCKER_HOST": f"unix://{peer.socket}"}
-    compose: list[str | Path] = [installed_client("docker-28"), "compose"]
-    print(timed([*compose, "version"], docker)[1].strip())
-    compose += ["--file", make_project(peer.directory / "shop", "bench:1"), "up", "-d", "--build"]
+    project = make_project(peer.directory / "shop", "bench:1").parent
+    print(peer.run_with_plugins("compose", "version", cwd=project))
+    compose = ("compose", "up", "-d", "--build")
     deploy: list[str | Path] = [ORCH, "deploy", "--yes", make_project(playground.folder / "shop", "test:1")]
     before_bytes = received_bytes(playground)
     for _ in range(2):  # Files that were very new in the first build are sent once more.
         timed(deploy, laptop)
-        timed(compose, docker)
+        peer.run_with_plugins(*compose, cwd=project)
     print(f"first two deploys: the nodes received {(received_bytes(playground) - before_bytes) >> 10} KiB")
     ours_s, theirs_s, sent_bytes = [], [], []
     for _ in range(rounds):
@@ -109,9 +103,10 @@ def compare(playground: Playground, laptop: dict[str, str], peer: dockerd.Docker
         sent_bytes.append(received_bytes(playground) - before_bytes)
         assert "Nothing to change" in output, output
         ours_s.append(elapsed_s)
-        elapsed_s, output = timed(compose, docker)
+        started_s = time.monotonic()
+        output = peer.run_with_plugins(*compose, cwd=project)
+        theirs_s.append(time.monotonic() - started_s)
         assert "Recreate" not in output, output
-        theirs_s.append(elapsed_s)
     print(f"unchanged: the nodes received at most {max(sent_bytes) >> 10} KiB")
     print(f"orch deploy                   {summary(ours_s)}")
     print(f"docker compose up -d --build  {summary(theirs_s)}")
