@@ -1,17 +1,36 @@
-"""Draws the charts of docs/internals/benchmarks.md from the results of `record.sh`. Needs `pip install matplotlib`."""
+"""Draws the documentation's charts from the results of `record.sh`, and rewrites the table in performance.md.
+
+Needs `pip install matplotlib`.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import matplotlib as mpl
-from comparison import RESULTS, Comparison, recorded
+from comparison import RESULTS, recorded
 from matplotlib.figure import Figure
 
-IMAGES = Path(__file__).resolve().parents[2] / "docs" / "images"
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 BETTER, WORSE = "#2a7f62", "#c2571a"
-#: For each panel of the second chart: its title, and how to read its figure from a run of `many_nodes.py`.
+#: The colour of each product that users compare orch with.
+PRODUCTS = {"orch": BETTER, "Swarm": "#6b7a90", "Compose": "#aab4c2"}
+#: What the users' chart shows. It must keep the comparisons that orch loses.
+IN_CHART = (
+    "Update 3 replicas with a health check",
+    "Update 3 replicas without a health check",
+    "Edit a file, build and deploy",
+    "List the services",
+    "Lose a node: requests succeed again",
+    "Lose a node: the replicas are back",
+    "Deploy 100 replicas",
+    "Replace a frozen leader",
+    "Memory with 100 tasks",
+    "Memory of a fresh node",
+)
+#: For each panel of the chart of large clusters: its title, and how to read its figure from a run of `many_nodes.py`.
 PANELS = {
     "Deploy: CPU seconds": lambda run: run["phases"]["deploy"]["cpu_s"],
     "Deploy: MB sent to nodes": lambda run: run["phases"]["deploy"]["sent_bytes"] / 1e6,
@@ -29,18 +48,48 @@ def quantity(value: float, unit: str) -> str:
     return f"{value * 1000:.3g} ms" if unit == "s" and value < 0.1 else f"{value:.3g} {unit}"
 
 
-def competitors() -> Figure:
-    """Draws a bar for every recorded comparison, whether orch wins or loses it."""
-    return _bars(recorded())
+def by_product() -> dict[str, dict[str, tuple[float, str]]]:
+    """Returns each product's figure and its label, for all work that was compared with Swarm or Compose."""
+    found: dict[str, dict[str, tuple[float, str]]] = {work: {} for work in IN_CHART}
+    for row in recorded():
+        if row.competitor in PRODUCTS:
+            failures = row.failed_requests or (None, None)
+            for name, value, failed in zip(("orch", row.competitor), (row.ours, row.theirs), failures, strict=True):
+                label = quantity(value, row.unit) + ("" if failed is None else f", {failed} failed requests")
+                found.setdefault(row.work, {})[name] = value, label
+    return {work: figures for work, figures in found.items() if figures}
 
 
 def versus_swarm() -> Figure:
-    """Draws every comparison with Swarm and with its command, for the README."""
-    return _bars([row for row in recorded() if row.competitor in ("Swarm", "docker")])
+    """Draws orch beside Swarm and Compose, for the README and performance.md."""
+    panels = {work: figures for work, figures in by_product().items() if work in IN_CHART}
+    rows = (len(panels) + 1) // 2
+    figure = Figure(figsize=(10, 0.4 + 1.3 * rows), layout="constrained")
+    figure.get_layout_engine().set(hspace=0.1)
+    for number, (work, figures) in enumerate(panels.items(), start=1):
+        axes = figure.add_subplot(rows, 2, number)
+        values, labels = zip(*figures.values(), strict=True)
+        axes.bar_label(axes.barh(list(figures), values, 0.7, color=[PRODUCTS[n] for n in figures]), labels, padding=4)
+        axes.set_title(work, loc="left", fontsize=11, fontweight="bold")
+        axes.set(xlim=(0, 1.8 * max(values)), ylim=(len(PRODUCTS) - 0.5, -0.5), xticks=[])
+        axes.tick_params(length=0)
+        axes.spines[:].set_visible(False)
+    figure.supxlabel("Shorter is better. Each panel has its own scale.", fontsize=10)
+    return figure
 
 
-def _bars(comparisons: list[Comparison]) -> Figure:
-    rows = sorted(comparisons, key=lambda row: row.theirs / row.ours)
+def table() -> str:
+    """Returns every comparison with Swarm or Compose as a Markdown table, with the lowest figure of a row in bold."""
+    rows = [["Measurement", *PRODUCTS], ["---"] * (1 + len(PRODUCTS))]
+    for work, figures in by_product().items():
+        cells = {name: f"**{each[1]}**" if each == min(figures.values()) else each[1] for name, each in figures.items()}
+        rows.append([work, *(cells.get(name, "") for name in PRODUCTS)])
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def competitors() -> Figure:
+    """Draws a bar for every recorded comparison, whether orch wins or loses it."""
+    rows = sorted(recorded(), key=lambda row: row.theirs / row.ours)
     figure = Figure(figsize=(10, 1 + 0.36 * len(rows)), layout="constrained")
     axes = figure.subplots()
     ratios, positions = [row.theirs / row.ours for row in rows], range(len(rows))
@@ -84,10 +133,12 @@ def scale() -> Figure:
 
 
 def main() -> None:
-    """Writes the charts."""
+    """Writes the charts and the table."""
     with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "orch"}):
         for chart in (competitors, versus_swarm, scale):
-            chart().savefig(IMAGES / f"{chart.__name__}.svg", metadata={"Date": None})
+            chart().savefig(DOCS / "images" / f"{chart.__name__}.svg", metadata={"Date": None})
+    page = DOCS / "reference" / "performance.md"
+    page.write_text(re.sub(r"(?m)(^\|.*\n)+", table(), page.read_text(), count=1))
 
 
 if __name__ == "__main__":
