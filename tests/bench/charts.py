@@ -23,7 +23,7 @@ IN_CHART = (
     "Update 3 replicas without a health check",
     "Edit a file, build and deploy",
     "List the services",
-    "Lose a node: requests succeed again",
+    "Lose a node: requests avoid it",
     "Lose a node: the replicas are back",
     "Deploy 100 replicas",
     "Replace a frozen leader",

@@ -3,8 +3,9 @@
     python tests/bench/lost_node.py [--rounds 3]
 
 A manager and a worker each run two replicas of the application of products.py, and the client is on the manager. The
-worker falls silent: it closes no connection and answers no packet. One clock stops when the last failing request is
-sent, and the other when both replacements have answered. Each round has new clusters. Compose has only one node.
+worker falls silent: it closes no connection and answers no packet. One clock stops when the last request is sent that
+gets no answer, and the other when both replacements have answered. The count of failed requests also includes those
+that a replacement refuses before it listens. Each round has new clusters. Compose has only one node.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ HEARTBEAT_S = 5.0
 
 
 def lose_worker(product: products.Product, cut_power: Callable[[], None], delay_s: float) -> tuple[float, float, int]:
-    """Returns the seconds until requests succeed again and until the replicas are back, and the failed requests."""
+    """Returns the seconds until requests avoid the worker and until the replicas are back, and the failed requests."""
     product.write(product.server(1, REPLICAS))
     product.deploy()
     with products.requesting(product) as traffic:
@@ -42,7 +43,7 @@ def lose_worker(product: products.Product, cut_power: Callable[[], None], delay_
     replacements = len({answer.hostname for answer in traffic.answers}) - REPLICAS
     assert replacements == REPLICAS // 2, f"{product.name} replaced {replacements} replicas, so the rounds differ"
     failures_s = traffic.failed_since(cut_s)
-    return max(failures_s, default=cut_s) - cut_s, back_s - cut_s, len(failures_s)
+    return max(set(failures_s) - traffic.refusals_s, default=cut_s) - cut_s, back_s - cut_s, len(failures_s)
 
 
 def on_orch(delay_s: float) -> tuple[float, float, int]:
@@ -72,7 +73,7 @@ def main() -> None:
             requests[name].times_s.append(failing_s)
             requests[name].failed.append(failed)
             replicas[name].times_s.append(missing_s)
-    products.report("Lose a node: requests succeed again", requests)
+    products.report("Lose a node: requests avoid it", requests)
     products.report("Lose a node: the replicas are back", replicas)
 
 

@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
@@ -181,6 +181,8 @@ class Traffic:
     answers: list[Answer] = field(default_factory=list)
     #: When each failed request was sent, by the monotonic clock.
     failures_s: list[float] = field(default_factory=list)
+    #: The part of `failures_s` that reached a replica which was not listening.
+    refusals_s: set[float] = field(default_factory=set)
 
     def wait_for_replicas(self, version: int, replicas: int, since_s: float = 0.0) -> float:
         """Waits until that many replicas of a version have answered, and returns when the last one first did."""
@@ -213,7 +215,7 @@ class Traffic:
 
 def _request(traffic: Traffic) -> None:
     sent_s = time.monotonic()
-    with suppress(OSError, http.client.HTTPException, IndexError, ValueError):
+    try:
         with socket.socket(type=socket.SOCK_DGRAM) as resolver:
             resolver.settimeout(REQUEST_TIMEOUT_S)
             resolver.sendto(DNSRecord.question("web").pack(), _RESOLVER)
@@ -222,8 +224,10 @@ def _request(traffic: Traffic) -> None:
             connection.request("GET", "/")
             version, hostname = connection.getresponse().read().decode().split()
         traffic.answers.append(Answer(time.monotonic(), int(version), hostname))
-        return
-    traffic.failures_s.append(sent_s)
+    except (OSError, http.client.HTTPException, IndexError, ValueError) as error:  # IndexError: no address
+        traffic.failures_s.append(sent_s)
+        if isinstance(error, ConnectionRefusedError):
+            traffic.refusals_s.add(sent_s)
 
 
 @contextmanager
