@@ -1,6 +1,6 @@
 """The first hour of someone with a Compose project, a laptop, and two rented servers that have Docker and ufw.
 
-`pytest -s` shows each command with its output and its duration.
+`pytest -s` shows each command with its output, and the times at which it starts and ends.
 """
 
 from __future__ import annotations

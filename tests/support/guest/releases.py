@@ -96,7 +96,7 @@ class Laptop:
         environment["PATH"] = f"{self.directory}/bin:{os.environ['PATH']}"
         environment |= {"ORCH_CONFIG": f"{self.directory}/config", "PYTHONPATH": f"{self.directory}/site"}
         command = ["nsenter", f"--net={self._namespace}", sys.executable, "-m", "orch_cli.main", *arguments]
-        started_s = time.monotonic()
+        print(f"{time.strftime('%T')} $ orch {' '.join(arguments)}", flush=True)
         result = subprocess.run(
             command,
             cwd=self.working_directory,
@@ -107,6 +107,6 @@ class Laptop:
             text=True,
             check=False,
         )
-        print(f"$ orch {' '.join(arguments)}  # {time.monotonic() - started_s:.0f} s\n{result.stdout}", flush=True)
+        print(f"{result.stdout}{time.strftime('%T')} exit status {result.returncode}\n", flush=True)
         assert ok in (None, result.returncode == 0), result.stdout
         return result.stdout
