@@ -63,6 +63,7 @@ UNREACHED: Final = {
     "Control/FollowOperation": "it needs the ID of an operation",
     "Control/PlanNodeRemoval": "it is about a node",
     "Control/PlanUpdate": "it needs a request for a restart, with which Update would restart the container",
+    "grpc.health.v1.Health/List": "orch does not offer it",
     "POST /configs/{id}/update": "the body would have to repeat the config",
     "POST /secrets/{id}/update": "the body would have to repeat the secret",
     "POST /images/{id:.+}/tag": "the manager admits only administrators, who make the call through gRPC",
