@@ -86,7 +86,7 @@ def test_a_stacks_status_equals_the_filtered_status_of_the_cluster() -> None:
 
 
 def test_unrelated_stacks_are_not_examined() -> None:
-    """A dependency brings in its whole stack, but a dependant does not."""
+    """A dependency brings in its whole stack, but a dependent does not."""
     services = {name: Service(id=name, stack_id=name[0], spec={"annotations": {"name": name}}) for name in NAMES[:8]}
     services["a_web"].spec.depends_on.add(service="b_db")
     services["c_web"].spec.depends_on.add(service="a_db")
