@@ -84,6 +84,7 @@ def populate(cluster: Playground, out: Path) -> str:
     run("run", *note, "notes:1", "sh", "-c", "echo kept >/note")
     add_removed_stack(cluster)
     add_office(cluster, out)
+    add_blog(cluster, out)
     run("backup", "run", limit_s=_LIMIT_S)
     run("volume", "export", "shop_data", "-o", str(out / "volume.tar"))
     cluster.playground("kill", "node-2", "--signal", "TERM", "--part", "orchd")  # saves the history of usage
@@ -130,6 +131,21 @@ def add_office(cluster: Playground, out: Path) -> None:
     run("stack", "stop", "office", "archive")
     run(*deploy, "--detach")
     wait_for(lambda: "RELEASE=2" in str(cluster.running("office_wiki")), "the canary", _LIMIT_S)
+
+
+def add_blog(cluster: Playground, out: Path) -> None:
+    """Leaves shipped files, a stored variable, an anonymous volume with data, web rules and a manual change."""
+    run = partial(cluster.orch, limit_s=_LIMIT_S)
+    context = cluster.folder / "blog-image"
+    context.mkdir()
+    (context / "Dockerfile").write_text("FROM base:1\nVOLUME /drafts\n")
+    run("image", "build", "--tag", "blog:1", str(context))
+    (out / "pages").mkdir()
+    (out / "pages/index.html").write_text("first post\n")
+    run("deploy", "--grant", "--stack", "blog", str(shutil.copy(DIRECTORY / "blog.yml", out)))
+    run("exec", "blog_web", "/busybox", "sh", "-c", "echo second post >/drafts/next")
+    run("env", "set", "blog", "TITLE=News")
+    run("service", "update", "--label-add", "changed=manually", "blog_web")
 
 
 async def store_login(node: NodeLayout) -> None:

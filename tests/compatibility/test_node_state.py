@@ -176,6 +176,8 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
         cluster.orch("cp", "note:/note", str(tmp_path))
         assert (tmp_path / "note").read_text() == "kept\n"
         check_office(cluster)
+        if (release.directory / "blog.yml").exists():  # since 0.3.0
+            check_blog(cluster, release)
 
 
 def check_office(cluster: Playground) -> None:
@@ -187,3 +189,12 @@ def check_office(cluster: Playground) -> None:
     assert "last words" in cluster.orch("logs", "gone_app").stdout
     cluster.orch("volume", "failover", "office_ledger")
     assert cluster.orch("exec", "office_ledger", "/busybox", "cat", "/data/entries").stdout == "first entry\n"
+
+
+def check_blog(cluster: Playground, release: Release) -> None:
+    """The service has its variable, its shipped file and its anonymous volume, and a plan knows the manual change."""
+    script = "echo $TITLE; /busybox cat /pages/index.html /drafts/next"
+    assert cluster.orch("exec", "blog_web", "/busybox", "sh", "-c", script).stdout == "News\nfirst post\nsecond post\n"
+    plan = cluster.orch("plan", "--stack", "blog", str(release.directory / "blog.yml"), ok=False)
+    assert "manually" in plan.stdout, plan
+    assert "TITLE" not in plan.stdout, plan
