@@ -39,7 +39,7 @@ Service = dict[str, Any]
 
 
 class Product(ABC):
-    """A tool that runs the application, through the commands that its users type."""
+    """An orchestrator that runs the application, through its own command line."""
 
     name: str
     #: An image that contains only busybox.
