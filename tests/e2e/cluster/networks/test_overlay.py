@@ -7,6 +7,7 @@ import json
 import subprocess
 import urllib.error
 import urllib.request
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -358,10 +359,13 @@ def test_deleted_entries_are_repaired(three: Playground) -> None:
         (["ip", "link", "set", "vx0", "down"], {"router-link"}),
         (["ip", "link", "delete", "vx0"], {"overlay-link"}),
     ):
-        subprocess.run(["nsenter", f"--net={path}", "--", *args], check=True)
         client = NetworkClient(str(control))
         try:
-            found = {repair["kind"] for repair in client.reconcile()}
+            # The periodic pass may make the repair first, so compare the counters, which include both passes.
+            before = Counter(client.stats()["repairs"])
+            subprocess.run(["nsenter", f"--net={path}", "--", *args], check=True)
+            client.reconcile()
+            found = set(Counter(client.stats()["repairs"]) - before)
             assert kinds <= found, (args, found)
             assert not client.reconcile()
         finally:
