@@ -7,6 +7,7 @@ less and less. A status is reported only if the ports have changed.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable
 from typing import Final
 
@@ -23,6 +24,12 @@ from orch_proto.objects_pb2 import Task
 _EPHEMERAL: Final = range(32768, 61000)
 #: The longest time between two scans while a task waits for its ports.
 _WAITING_SCAN_S: Final = 1.0
+#: How long a task may take to accept a connection before its status says that it is being waited for.
+_QUIET_ACCEPT_S: Final = 1.0
+#: The most ports that are tried for that. A service may publish a range of hundreds.
+_PROBED_PORTS: Final = 5
+#: Enough to read a server's greeting. Closing a socket with unread data resets it, which the server might log.
+_GREETING_BYTES: Final = 4096
 
 
 class PortMonitor:
@@ -54,12 +61,16 @@ class PortMonitor:
     async def wait_until_listening(self) -> None:
         """Waits until the task listens on the ports in its `port_wait`, and keeps the closed ones in its status.
 
+        In an update, the task must also accept a connection, because some servers listen before they have loaded the
+        application, which may then crash.
+
         After the timeout, only the required ports are awaited, and the task is reported as overdue. It is not stopped,
         because it may be upgrading its data. The leader decides what becomes of it.
         """
         tracker = self._tracker
         began_s = tracker.age_s() - tracker.frozen_s()
         waited_s = 0.0
+        was_reset = False
         while True:
             await asyncio.sleep(min(readiness_delay_s(waited_s), _WAITING_SCAN_S))
             waited_s = tracker.age_s() - tracker.frozen_s() - began_s
@@ -72,14 +83,58 @@ class PortMonitor:
             if not awaited:
                 tracker.status.ClearField("error")
                 tracker.status.ClearField("reason")
-                return
+                # After a reset, this scan has shown that the server is still there, so it was the one that reset.
+                if is_late or was_reset or await self._wait_until_accepting(wait.timeout_ms / 1000 - waited_s):
+                    return
+                was_reset = True
+                continue
+            was_reset = False
             message = f"{'overdue' if is_late else 'starting'}: waiting for it to listen on {describe_ports(awaited)}"
             if is_late:
                 tracker.status.error = overdue_error(awaited, wait.timeout_ms)
                 tracker.status.reason = types.FAILURE_REASON_NOT_LISTENING
-            if not tracker.status.message.startswith(message):
-                tracker.set_message(message, tracker.notice(), is_warning=True)
-                tracker.report()
+            self._report_waiting(message)
+
+    async def _wait_until_accepting(self, timeout_s: float) -> bool:
+        """Waits until the task accepts a connection on one of the ports that it takes over from an older revision.
+
+        Returns:
+            False if the connection was refused or reset, as when the server has crashed. True if it was accepted, if
+            the time has run out, or if there is no such port.
+        """
+        task = self._task()
+        undeclared = set(task.port_wait.ports).difference(target_ports(task.endpoint.spec).values())
+        ports = sorted(task.port_wait.required_ports or undeclared)[:_PROBED_PORTS]
+        if not ports:
+            return True
+        message = f"starting: waiting for it to accept connections on {describe_ports(ports)}"
+        notice = asyncio.get_running_loop().call_later(_QUIET_ACCEPT_S, self._report_waiting, message)
+        probes = [asyncio.create_task(self._is_accepted(port)) for port in ports]
+        try:
+            done, _ = await asyncio.wait(probes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            return all(probe.result() for probe in done)
+        finally:
+            notice.cancel()
+            for probe in probes:
+                probe.cancel()
+
+    async def _is_accepted(self, port: int) -> bool:
+        """Opens a connection, sends nothing, and waits until the server answers or closes it.
+
+        The kernel completes the handshake by itself, so only the server's reaction shows that it has called accept(2).
+        """
+        try:
+            with await self._context.preparer.networks.connect(self._task(), port) as connection:
+                connection.shutdown(socket.SHUT_WR)
+                await asyncio.get_running_loop().sock_recv(connection, _GREETING_BYTES)
+        except OSError:
+            return False
+        return True
+
+    def _report_waiting(self, message: str) -> None:
+        if not self._tracker.status.message.startswith(message):
+            self._tracker.set_message(message, self._tracker.notice(), is_warning=True)
+            self._tracker.report()
 
     async def scan(self) -> None:
         """Reads the task's listening ports into its status, and reports a change if the task is running."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import socket
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,6 +13,7 @@ from weakref import WeakValueDictionary
 
 from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
+from orch_agent.task.connections import connect_inside
 from orch_agent.task.context import TaskContext
 from orch_agent.task.controller import TaskController
 from orch_agent.task.dependencies import TaskDependencies
@@ -88,6 +90,8 @@ class ScriptedPreparer:
     #: The TCP ports on which the task listens, and how often the controller has asked for them.
     ports: set[int] = field(default_factory=set)
     port_scans: int = 0
+    #: The real sockets to which connections to the task's ports lead. Other ports refuse connections.
+    listeners: dict[int, socket.socket] = field(default_factory=dict)
 
     assigned: TaskDependencies = field(default_factory=TaskDependencies)
     prepared_with: list[TaskDependencies] = field(default_factory=list)
@@ -130,6 +134,12 @@ class ScriptedPreparer:
         """Returns the scripted ports."""
         self.port_scans += 1
         return set(self.ports)
+
+    async def connect(self, _task: objects.Task, port: int) -> socket.socket:
+        """Connects to the scripted listener of a port."""
+        if port not in self.listeners:
+            raise ConnectionRefusedError
+        return await connect_inside(None, (), self.listeners[port].getsockname()[1])
 
     def detach(self, _task: objects.Task) -> None:
         """Records the call."""

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf import text_format
 
 from orch_agent.runtime import ContainerView
-from orch_agent.task import sockets
+from orch_agent.task import port_monitor, sockets
 from orch_agent.task.health import HealthPlan
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -190,5 +190,72 @@ def test_an_overdue_task_keeps_starting(tmp_path: Path, *, is_turned_off: bool) 
         assert (status.closed_ports, status.error, status.reason, status.notice) == ([], "", 0, "")
         harness.runtime.end(0)
         await running
+
+    play(scenario)
+
+
+#: A task of an update that waits for a port that the stable revision served, or for one that only other services use.
+UPDATES = [
+    "endpoint {spec {routes {port: 80}}} port_wait {ports: 80 required_ports: 80 timeout_ms: 3600000}",
+    "port_wait {ports: 80 timeout_ms: 3600000}",
+]
+
+
+def start_with_listener(tmp_path: Path, fields: str, listener: socket.socket) -> tuple[TaskHarness, asyncio.Task[None]]:
+    """Starts a task whose port 80 is a real socket that nobody accepts from yet."""
+    listener.setblocking(False)  # noqa: FBT003 -- the method takes no keyword
+    harness = make_harness(tmp_path, preparer=ScriptedPreparer(ports={80}, listeners={80: listener}))
+    text_format.Merge(fields, harness.controller.task)
+    return harness, asyncio.create_task(harness.controller.run())
+
+
+@pytest.mark.parametrize("fields", UPDATES)
+@pytest.mark.parametrize("crashes_first", [False, True])
+def test_a_new_revision_starts_until_it_accepts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fields: str, *, crashes_first: bool
+) -> None:
+    """A server like gunicorn listens before it loads the application, and closes the port if that fails."""
+    monkeypatch.setattr(port_monitor, "_QUIET_ACCEPT_S", 0.001)
+
+    async def scenario() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+            harness, running = start_with_listener(tmp_path, fields, first)
+            await until(lambda: "RUNNING" in harness.states or any("accept" in s.notice for s in harness.reported))
+            if crashes_first:
+                harness.preparer.ports.clear()
+                first.close()
+                await scans(harness)
+                second.setblocking(False)  # noqa: FBT003 -- the method takes no keyword
+                harness.preparer.ports, harness.preparer.listeners = {80}, {80: second}
+                await scans(harness, 1)
+            assert "RUNNING" not in harness.states
+
+            connection, _ = await asyncio.get_running_loop().sock_accept(harness.preparer.listeners[80])
+            connection.close()
+            await harness.until(types.TASK_STATE_RUNNING)
+            assert not harness.reported[-1].notice
+            harness.runtime.end(0)
+            await running
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        "endpoint {spec {routes {port: 80}}} port_wait {ports: 80 timeout_ms: 3600000}",
+        "port_wait {ports: 80 required_ports: 80 timeout_ms: 50}",
+    ],
+    ids=["first deploy", "timeout"],
+)
+def test_a_task_that_listens_can_be_ready_without_accepting(tmp_path: Path, fields: str) -> None:
+    """Only an update waits for that, and only until the timeout, because a server need not close an idle connection."""
+
+    async def scenario() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            harness, running = start_with_listener(tmp_path, fields, listener)
+            await harness.until(types.TASK_STATE_RUNNING)
+            harness.runtime.end(0)
+            await running
 
     play(scenario)
