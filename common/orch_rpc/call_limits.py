@@ -284,7 +284,8 @@ class CallLimits(Interceptor):
             return await _read(context)
         try:
             async with asyncio.timeout(defaults.UPLOAD_TIMEOUT_MS / 1000), AsyncExitStack() as turn:
-                # gRPC already buffers the start of a request that waits for its turn. Small requests hardly ever wait.
+                # While a request waits for its turn, gRPC buffers up to one flow-control window of it, so count that
+                # much. Small requests are read so quickly that they rarely have to wait.
                 with account.holding(WINDOW_BYTES) if usage.uploads.locked() else nullcontext():
                     await turn.enter_async_context(usage.uploads)
                 with account.counting_if_stalled(defaults.REQUEST_BYTES):

@@ -119,7 +119,7 @@ def cost(found: dict[int, str], work: Callable[[], object], *, times: int = 1, s
 
 
 def without_idling(busy: Cost, idle: Cost) -> Cost:
-    """Returns a cost less what the nodes would have used anyway in that time."""
+    """Returns a cost minus the CPU time that idle nodes would have used in the same time."""
     share = busy.measured_s / idle.measured_s
     return replace(busy, cpu_ms={part: busy.cpu_ms[part] - idle.cpu_ms[part] * share for part in PARTS})
 

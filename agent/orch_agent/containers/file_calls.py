@@ -183,7 +183,7 @@ async def _copy_locked(root: ContainerRoot) -> AsyncIterator[None]:
 
 @contextmanager
 def _requiring_layer(root: ContainerRoot) -> Iterator[None]:
-    """Fails a block that reads the whole writable layer if the layer was deleted meanwhile.
+    """Raises an error if the writable layer is deleted while the `with` block reads it.
 
     The layer of a service's task is deleted when the task ends, so the result may be incomplete even without an error.
     """

@@ -137,7 +137,7 @@ class ContainerRoots:
         if root.directory >= 0:  # Another call opened the root while this call waited for the lock.
             return
         if root.run and is_standalone(root.task):
-            # A layer of a fixed size would be unmounted from the node if the container exited during the call.
+            # Keep a layer with `storage_opt.size` mounted, in case the container exits during the call.
             holder = Task(id=PLACEHOLDER_PREFIX + new_id(), service_id=root.task.service_id, spec=root.task.spec)
             root.cleanup.push_async_callback(self._context.preparer.mounter.unmount, holder)
             await self._context.preparer.mounter.mount_layer(holder)

@@ -149,7 +149,7 @@ async def closed_port_findings(closed: Sequence[IncomingPort], family: Family) -
         advice = "allow these ports on the host"
     # A Compose file often publishes a port only for its author's laptop, and opening it could expose a database.
     if any(port not in ROUTE_PORTS for port in closed):
-        private = "if a port need not be public, remove it from `ports`, which routes and other services do not need"
+        private = "if a port need not be public, remove it from `ports` (routes and other services work without it)"
         advice = f"{private}; otherwise {advice}"
     advice += f"; if only some clients may connect, admit the probes from {probe_host.ADDRESSES[family]} too"
     return [

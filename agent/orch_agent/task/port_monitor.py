@@ -24,11 +24,11 @@ from orch_proto.objects_pb2 import Task
 _EPHEMERAL: Final = range(32768, 61000)
 #: The longest time between two scans while a task waits for its ports.
 _WAITING_SCAN_S: Final = 1.0
-#: How long a task may take to accept a connection before its status says that it is being waited for.
+#: How long a task may take to accept a connection before its status reports the wait.
 _QUIET_ACCEPT_S: Final = 1.0
-#: The most ports that are tried for that. A service may publish a range of hundreds.
+#: The most ports to which the node tries to connect. A service may publish a range of hundreds.
 _PROBED_PORTS: Final = 5
-#: Enough to read a server's greeting. Closing a socket with unread data resets it, which the server might log.
+#: Enough to read a server's greeting. Closing a socket with unread data sends a reset, which the server might log.
 _GREETING_BYTES: Final = 4096
 
 
@@ -83,7 +83,8 @@ class PortMonitor:
             if not awaited:
                 tracker.status.ClearField("error")
                 tracker.status.ClearField("reason")
-                # After a reset, this scan has shown that the server is still there, so it was the one that reset.
+                # If the ports are still open after a reset, the server has not crashed: it accepted the connection and
+                # then reset it.
                 if is_late or was_reset or await self._wait_until_accepting(wait.timeout_ms / 1000 - waited_s):
                     return
                 was_reset = True
@@ -119,9 +120,10 @@ class PortMonitor:
                 probe.cancel()
 
     async def _is_accepted(self, port: int) -> bool:
-        """Opens a connection, sends nothing, and waits until the server answers or closes it.
+        """Returns whether the server accepts a connection, which it shows by answering or by closing the connection.
 
-        The kernel completes the handshake by itself, so only the server's reaction shows that it has called accept(2).
+        The node sends no data. A successful connect proves nothing, because the kernel completes the handshake before
+        the server calls accept(2).
         """
         try:
             with await self._context.preparer.networks.connect(self._task(), port) as connection:

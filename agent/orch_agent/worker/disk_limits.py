@@ -45,7 +45,7 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
             waiting = await asyncio.to_thread(_due_by_stack, watches, frozenset(busy_stacks), snapshots)
             busy_stacks.update(waiting)
             # One helper usually measures all stacks. But a layer with very many files takes a long time, so another
-            # helper joins in whenever the stacks have waited too long.
+            # helper is started whenever the remaining stacks have waited for half an interval.
             while waiting:
                 await asyncio.wait([group.create_task(_check(waiting, busy_stacks))], timeout=CHECK_INTERVAL_S / 2)
 

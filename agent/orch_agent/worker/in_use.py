@@ -59,7 +59,7 @@ class InUse:
         return self.users([volume])[volume]
 
     def users(self, volumes: Collection[str]) -> dict[str, list[str]]:
-        """Returns `used_by` for each of many volumes, but examines each task only once."""
+        """Returns the result of `used_by` for each volume. It examines each task once, not once per volume."""
         found = {}
         for volume, tasks in self._mounting_tasks(volumes).items():
             kept = self._containers.mounting_containers(volume)

@@ -25,7 +25,7 @@ class Snapshots:
 
     def __init__(self, root: Path) -> None:
         """Creates the directories for the layers below `root`, and starts the thread that deletes removed layers."""
-        #: Has a subdirectory for each task's layer.
+        #: The directory that has a subdirectory for each task's layer.
         self.directory = root / "tasks"
         self._trash = root / "trash"
         for directory in (self.directory, self._trash):

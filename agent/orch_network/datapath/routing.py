@@ -77,7 +77,8 @@ class Routing:
         for state in self._family_states:
             added += _unreachable_routes(subnets - self._blocked, state.family)
             removed += _unreachable_routes(self._blocked - subnets - set(state.subnets), state.family)
-        # A new route may take over the addresses of old ones, which must therefore stay if it cannot be added.
+        # A merged route may replace several old routes. Add it first, so that their addresses stay blocked even if
+        # adding fails.
         self._link.execute([rt.replace_route(route) for route in added])
         self._blocked = subnets
         self._link.execute([rt.delete_route(route) for route in removed])

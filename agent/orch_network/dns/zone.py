@@ -96,7 +96,7 @@ class _Records:
 
     @cached_property
     def _only_replica(self) -> dict[str, Addresses]:
-        """The addresses of the service's tasks by task ID if all of them are in one slot, and otherwise nothing."""
+        """The addresses of the service's tasks, by task ID. Empty unless all the tasks are in the same slot."""
         tasks = (*self.service.endpoints, *self.service.starting)
         slots = {task.slot for task in tasks}
         if len(slots) > 1 or 0 in slots:
@@ -106,8 +106,8 @@ class _Records:
     def answer_for(self, task_id: str) -> Addresses:
         """Returns the addresses to which the service's name resolves for the task that asks.
 
-        The only replica gets its own address. It cannot bind to the VIP, and during an update the VIP would lead its
-        health check to the task that it replaces.
+        A service's only replica gets its own address, because a server cannot bind to the VIP, and because during an
+        update the VIP would send its health check to the task that it replaces.
         """
         if task_id in self._only_replica:
             return self._only_replica[task_id]

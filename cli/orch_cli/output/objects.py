@@ -108,7 +108,7 @@ def _mapping_lines(fields: dict[str, object], depth: int, *, is_verbatim: bool =
 
 
 def _decoded_text(encoded: str) -> str:
-    """Returns a config's content, which JSON has in base64, or "" if the content is not text."""
+    """Decodes a config's content from base64. Returns "" if the content is not text."""
     try:
         return base64.b64decode(encoded, validate=True).decode()
     except ValueError:

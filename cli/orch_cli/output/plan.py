@@ -115,7 +115,7 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
 
 def format_plan(name: str, response: PlanStackResponse, *, with_compose_differences: bool = True) -> list[str]:
     """Returns the lines that ``orch plan`` prints: the changes, the placement of tasks, and the privileges."""
-    # A built service without other changes gets a single line, which then has its remark.
+    # A service that only its build might change gets just the "?" line below, so its remark goes on that line.
     remarks = {change.name: change.remark for change in response.changes if _is_only_built(change, response)}
     lines = format_changes(change for change in response.changes if not _is_only_built(change, response))
     for service in response.built_services:

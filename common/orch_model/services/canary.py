@@ -81,4 +81,4 @@ def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
 
 def next_steps(name: str) -> str:
     """Returns advice with the commands that promote or roll back the canaries of the named service."""
-    return f"continue with `orch rollout promote {name}`, or return with `orch rollback {name}`"
+    return f"continue with `orch rollout promote {name}`, or roll back with `orch rollback {name}`"

@@ -42,7 +42,8 @@ def rollout_warnings(service: Service, tasks: Sequence[Task], since_unix_ms: int
         # The previous revision was rolled back or never worked. Its tasks may have been waiting for requests that hung,
         # which says nothing about how they handle signals.
         ended = (task for task in ended if not belongs_to(task, service.previous))
-    if service.spec.task.container.init:  # The tasks from before the user added it say nothing about the new ones.
+    if service.spec.task.container.init:
+        # Tasks from before `init: true` was added say nothing about how the new tasks handle signals.
         ended = (task for task in ended if task.spec.container.init)
     if killed := next((task for task in ended if task.status.outlasted_grace_period), None):
         yield f"{name} had to be killed, because it did not exit after its stop signal: {_stop_advice(killed)}"

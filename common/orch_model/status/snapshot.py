@@ -42,7 +42,8 @@ class Snapshot:
     autoscaling: Mapping[str, str] = field(default_factory=dict)
     #: How long a job's failed or missed run stays a problem after the next run has started, even if that run succeeds.
     run_trouble_lasts_ms: int = 0
-    #: The name of a stack, if only the problems that affect it and their causes are needed. Others may then be missed.
+    #: The name of a stack, if the caller needs only that stack's problems and their causes. The problems of unrelated
+    #: stacks may then be left out.
     focus: str = ""
 
     @cached_property

@@ -21,7 +21,7 @@ _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 class _Servicer(health_aio.HealthServicer):  # type: ignore[misc]
-    """The library's servicer lacks ``List``, and the error that it raises for that call would be logged as a bug."""
+    """Refuses the ``List`` call, which the library lacks. The library's own error would be logged as a bug."""
 
     async def List(self, _request: object, _context: object) -> NoReturn:  # noqa: N802 -- the name of the call
         raise Unimplemented("cannot list the health of all services", "orch does not offer this call", "call Check")

@@ -34,7 +34,7 @@ def with_requested_promotion(service: Service, now_ms: int, what: str, *, force:
     name = service.spec.annotations.name
     refusal = promotion_refusal(service)
     if refusal and not force:
-        advice = f"return with `orch rollback {name}`, or continue with `orch rollout promote --force {name}`"
+        advice = f"roll back with `orch rollback {name}`, or continue with `orch rollout promote --force {name}`"
         raise FailedPrecondition(what, refusal, advice)
     edited = with_canary_promoted(service, now_ms)
     if refusal:  # otherwise the same errors would stop the update again

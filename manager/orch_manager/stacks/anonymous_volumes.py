@@ -107,7 +107,8 @@ def misplaced_volume_warnings(stack: StackSpec, spec: ServiceSpec, images: Image
     """Yields a warning if a service's backup or standby misses the directories in which its image keeps data.
 
     The usual cause is a volume at the wrong path, as when PostgreSQL 18 moved its data directory. There is no warning
-    if the service mounts anything at one of those directories, because the others then tend to be unimportant.
+    if the service mounts anything at one of those directories, because the image's other directories are then usually
+    unimportant.
     """
     container = spec.task.container
     declared = set(map(mount_path, images.get(container.image_digest) or images.get(container.image, ())))

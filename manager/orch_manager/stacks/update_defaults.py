@@ -40,7 +40,7 @@ def infer_update_settings(
 
     Returns:
         By name, why each service that takes traffic must stop first, unless its file sets the order. This includes the
-        unchanged services whose image is `unbuilt`, because the build that a plan leaves out may change them.
+        unchanged services whose image is in `unbuilt`, because a plan does not build, and the build may change them.
     """
     needed = needed_services(member.spec for member in members)
     reasons: dict[str, str] = {}

@@ -37,7 +37,7 @@ def unsuitable_networks(reader: StoreReader, census: Mapping[str, ServiceCensus]
     ipv6_only = {node.id for node in nodes if node.description.is_ipv6_only}
     may_be_plain = public and any(is_plain_by_default(each.spec) for each in reader.all(Network))
     may_lack_ipv6 = ipv6_only and any(is_ipv4_only_by_default(each.spec) for each in reader.all(Network))
-    if not may_be_plain and not may_lack_ipv6:  # This usual case needs no look at the services.
+    if not may_be_plain and not may_lack_ipv6:  # In this usual case, no service needs to be examined.
         return []
     config = ingress_config(reader)
     all_ids = {node.id for node in nodes}

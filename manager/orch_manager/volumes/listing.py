@@ -69,7 +69,7 @@ def _is_needed_by(reader: StoreReader, copy: VolumeCopy, service_name: str) -> b
     for service in reader.find(Service, name=service_name):
         specs = [service.spec, service.previous.spec] if has_fallback(service) else [service.spec]
         sources = {record_name(source) for spec in specs for source in volume_sources(spec.task)}
-        # A name with other placeholders than the slot may expand to this volume's.
+        # A name with a placeholder other than the slot might expand to this volume's name.
         has_template = any("{{" in source.replace(SLOT, "") for source in sources)
         return bool(copy.anonymous_path or sources & names or has_template)
     return False

@@ -63,7 +63,7 @@ class _FlowControl:
         self._call = call
         self._window = 1
         self._unacknowledged = 0
-        #: Reads the acknowledgement that was last asked for.
+        #: The task that reads the most recently requested acknowledgement.
         self._ack: asyncio.Task[None] | None = None
 
     async def write(self, batch: raft_pb2.RaftMessageBatch) -> None:
@@ -94,7 +94,7 @@ class _FlowControl:
 
     async def _write_asking_for_ack(self, batch: raft_pb2.RaftMessageBatch) -> None:
         batch.wants_ack = True
-        # Read while writing, so that a sender whose own event loop is slow does not wait for that loop twice.
+        # Start the read before the write. If this manager's own event loop is slow, their delays then overlap.
         self._ack = asyncio.create_task(self._read_ack(), name="raft-ack")
         await self._write(batch)
 

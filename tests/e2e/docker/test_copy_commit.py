@@ -143,7 +143,7 @@ def test_removal_during_a_copy(docker: DockerCli, api: ApiClient, playground: Pl
 
 @pytest.mark.long
 def test_a_container_exits_during_a_call(docker: DockerCli, api: ApiClient, playground: Playground) -> None:
-    """Its files stay within reach, even on a file system of their own. A slow export keeps them open here."""
+    """Its files stay readable, even on their own file system. A slow export keeps them open here."""
     docker("run", "-d", "--name=files", "--storage-opt=size=32m", "test:1", "sleep", "600")
     (task,) = playground.tasks("files")
     with begin_download(api, docker, "files"):

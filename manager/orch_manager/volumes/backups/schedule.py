@@ -69,7 +69,8 @@ def succeeded(stored: BackupRecord, saved: SavedBackup, policy: BackupPolicy | N
     """Returns a copy of a record that has `saved` as its last backup, no failure, and the time of its next backup."""
     record = copy_of(stored)
     if not stored.HasField("last"):
-        record.due_at_unix_ms = 0  # A manual backup is the first one, even if that became due while it ran.
+        # A manual backup counts as the first scheduled backup, even if the scheduled one became due while it ran.
+        record.due_at_unix_ms = 0
     record.last.CopyFrom(saved)
     record.last.ClearField("image_ids")  # there may be thousands, and only a restore needs them
     record.last.ClearField("base_images")

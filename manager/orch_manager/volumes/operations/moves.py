@@ -180,7 +180,7 @@ async def execute_move(execution: Execution, plan: Plan) -> None:
 
 
 async def _fetch_images(execution: Execution, plan: Plan) -> None:
-    """Has the target fetch the tasks' images, which a new node lacks, so that the tasks are not down meanwhile."""
+    """Makes the target node fetch the tasks' images before the tasks stop, so that fetching adds no downtime."""
     node = execution.planner.node_name(plan.target)
     images = await execution.planner.read(images_of, plan.volumes, plan.source)
     if images:

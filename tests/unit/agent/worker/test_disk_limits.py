@@ -83,7 +83,7 @@ def test_a_slow_layer_does_not_suspend_other_limits(
 
 
 def test_one_helper_measures_all_stacks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The limits of many stacks are enforced with one helper and one look at the disk, not one of each per stack."""
+    """The limits of many stacks are enforced with one helper and one statvfs call, not one of each per stack."""
     monkeypatch.setattr(defaults, "STORAGE_SIZE_BYTES", 32768)
     monkeypatch.setattr(disk_limits, "CHECK_INTERVAL_S", 3600)
     ticks = iter([0.0, 3600.0])

@@ -72,7 +72,7 @@ def test_a_hostname_that_is_the_services_name_keeps_the_vip() -> None:
 
 
 @pytest.mark.parametrize("name", ["db", "shop_db", "db.net"])
-def test_the_only_replica_is_its_own_service(name: str) -> None:
+def test_the_only_replica_resolves_its_service_to_itself(name: str) -> None:
     """A server can bind to its name, and a health check that uses the name does not test the previous release."""
     both = replace(STARTING, endpoints=(Endpoint("old", 1, OLD),))
     assert resolve(both, name, asking="new") == [NEW]
