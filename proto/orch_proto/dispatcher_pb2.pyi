@@ -68,16 +68,18 @@ class _EndpointStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Endpoin
     ENDPOINT_STATE_UNSPECIFIED: _EndpointState.ValueType  # 0
     ENDPOINT_STATE_SERVING: _EndpointState.ValueType  # 1
     ENDPOINT_STATE_SILENT: _EndpointState.ValueType  # 2
-    """starting or unhealthy"""
+    """starting"""
     ENDPOINT_STATE_STOPPING: _EndpointState.ValueType  # 3
+    """stopping, unhealthy, or on a node that is down"""
 
 class EndpointState(_EndpointState, metaclass=_EndpointStateEnumTypeWrapper): ...
 
 ENDPOINT_STATE_UNSPECIFIED: EndpointState.ValueType  # 0
 ENDPOINT_STATE_SERVING: EndpointState.ValueType  # 1
 ENDPOINT_STATE_SILENT: EndpointState.ValueType  # 2
-"""starting or unhealthy"""
+"""starting"""
 ENDPOINT_STATE_STOPPING: EndpointState.ValueType  # 3
+"""stopping, unhealthy, or on a node that is down"""
 Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
 
 @_typing.final
