@@ -74,7 +74,7 @@ class PortMonitor:
         while True:
             await asyncio.sleep(min(readiness_delay_s(waited_s), _WAITING_SCAN_S))
             waited_s = tracker.age_s() - tracker.frozen_s() - began_s
-            await self.scan()
+            was_scanned = await self.scan()
             wait = self._task().port_wait  # The leader clears it if the user turns the wait off.
             closed = sorted(set(wait.ports).difference(tracker.status.listening_ports))
             tracker.status.closed_ports[:] = closed
@@ -85,7 +85,8 @@ class PortMonitor:
                 tracker.status.ClearField("reason")
                 # If the ports are still open after a reset, the server has not crashed: it accepted the connection and
                 # then reset it.
-                if is_late or was_reset or await self._wait_until_accepting(wait.timeout_ms / 1000 - waited_s):
+                has_reacted = was_reset and was_scanned
+                if is_late or has_reacted or await self._wait_until_accepting(wait.timeout_ms / 1000 - waited_s):
                     return
                 was_reset = True
                 continue
@@ -138,14 +139,18 @@ class PortMonitor:
             self._tracker.set_message(message, self._tracker.notice(), is_warning=True)
             self._tracker.report()
 
-    async def scan(self) -> None:
-        """Reads the task's listening ports into its status, and reports a change if the task is running."""
+    async def scan(self) -> bool:
+        """Reads the task's listening ports into its status, and reports a change if the task is running.
+
+        Returns:
+            Whether the ports could be read.
+        """
         if not has_own_ports(self._task()):
-            return
+            return False
         try:
             found = await self._context.preparer.networks.listening_ports(self._tracker.status.container.pid)
         except OSError:
-            return  # The container has just exited, or the node is short of resources. Keep the known ports.
+            return False  # The container has just exited, or the node is short of resources. Keep the known ports.
         task = self._task()
         expected = found & {*target_ports(task.endpoint.spec).values(), *task.port_wait.ports}
         others = sorted(port for port in found - expected if port not in _EPHEMERAL)
@@ -153,9 +158,9 @@ class PortMonitor:
         status = self._tracker.status
         # A server closes its ports when it is told to stop. The leader needs the ports that it had open before.
         is_stopping = task.desired_state > types.TASK_STATE_RUNNING
-        if ports == list(status.listening_ports) or is_stopping:
-            return
-        status.listening_ports[:] = ports
-        if status.state == types.TASK_STATE_RUNNING:
-            self._context.records.try_write_status(task.id, status)
-            self._tracker.report()
+        if ports != list(status.listening_ports) and not is_stopping:
+            status.listening_ports[:] = ports
+            if status.state == types.TASK_STATE_RUNNING:
+                self._context.records.try_write_status(task.id, status)
+                self._tracker.report()
+        return True

@@ -90,6 +90,7 @@ class ScriptedPreparer:
     #: The TCP ports on which the task listens, and how often the controller has asked for them.
     ports: set[int] = field(default_factory=set)
     port_scans: int = 0
+    is_process_gone: bool = False
     #: The real sockets to which connections to the task's ports lead. Other ports refuse connections.
     listeners: dict[int, socket.socket] = field(default_factory=dict)
 
@@ -133,6 +134,8 @@ class ScriptedPreparer:
     async def listening_ports(self, _pid: int) -> set[int]:
         """Returns the scripted ports."""
         self.port_scans += 1
+        if self.is_process_gone:
+            raise FileNotFoundError
         return set(self.ports)
 
     async def connect(self, _task: objects.Task, port: int) -> socket.socket:

@@ -240,6 +240,23 @@ def test_a_new_revision_starts_until_it_accepts(
     play(scenario)
 
 
+def test_a_crashed_task_is_not_ready_while_its_exit_is_on_the_way(tmp_path: Path) -> None:
+    """The ports of a process that is gone cannot be read, so the last scan still shows them as open."""
+
+    async def scenario() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            harness, running = start_with_listener(tmp_path, UPDATES[0], listener)
+            await scans(harness, 1)
+            harness.preparer.is_process_gone = True
+            harness.preparer.listeners.clear()
+        await scans(harness)
+        assert "RUNNING" not in harness.states
+        harness.runtime.end(1)
+        await running
+
+    play(scenario)
+
+
 @pytest.mark.parametrize(
     "fields",
     [
