@@ -7,6 +7,7 @@ import pytest
 from orch_agent.network.desired_state import LocalNode, service_on_network
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Cluster, HostCertificate, Node, Service, Task
+from orch_proto.types_pb2 import HEALTH_STATE_UNHEALTHY
 from support.manager.edge_harness import HOST, Edge, task
 
 
@@ -25,6 +26,18 @@ def test_an_ingress_node_gets_the_service_its_network_and_its_certificate() -> N
     topic = edge.feed.topic_of("web")
     assert topic is not None
     assert edge.feed.audiences.of(topic.audience) == {"edge"}, "drains wait for this node"
+
+
+def test_an_unhealthy_task_does_not_count_as_starting() -> None:
+    """Starting tasks get connections while none is healthy. A hung task would keep those clients waiting."""
+    edge = Edge()
+    hung = edge.edit(Task, "first")
+    hung.status.health.state = HEALTH_STATE_UNHEALTHY
+    edge.put(hung)
+    edge.deliver()
+    (on_network,) = edge.agent.assigned.services["web"].networks
+    assert not on_network.endpoints
+    assert [endpoint.stopping for endpoint in on_network.silent] == [True]
 
 
 def test_a_certificate_is_sent_only_when_it_changes() -> None:
