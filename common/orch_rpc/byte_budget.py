@@ -103,8 +103,8 @@ class CallAccount:
     def take(self, message: bytes) -> Callable[[], None]:
         """Counts a message, and returns the function that releases it.
 
-        Small messages are never refused, so an overloaded caller can still look around and end what it has started. The
-        limit on open calls bounds their total.
+        This never refuses a small message, so an overloaded caller can still look around and end what it has started,
+        one call at a time. The limit on open calls bounds their total.
 
         Raises:
             BudgetExceeded: the caller's budget is full.
