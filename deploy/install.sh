@@ -20,7 +20,6 @@ if [ ! -e /opt/orch/share ] && command -v python3 >/dev/null; then python3 -I co
 bash deploy/prepare-host.sh --build-tools
 release=$(mktemp -d /var/tmp/orch-release.XXXXXX)
 trap 'rm -rf "$release"' EXIT
-python=$(bash deploy/prepare-host.sh --print-python)
 echo 'Building the package. This takes about a minute.'
-"$python" -I tools/build_release.py --architecture "$(dpkg --print-architecture)" --directory "$release"
+/usr/bin/python3 -Es tools/build_release.py --architecture "$(dpkg --print-architecture)" --directory "$release"
 sh "$release/install.sh" "$release"

@@ -8,7 +8,8 @@
 #   deploy/prepare-host.sh --build-tools     only the packages that tools/build_release.py needs
 #   deploy/prepare-host.sh --print-python    print the interpreter's path
 #
-# PYTHON names the interpreter, 3.11 or newer. Without it, .venv keeps its interpreter and a new one gets python3.
+# PYTHON names the interpreter, 3.15 or newer. Without it, .venv keeps its interpreter and a new one gets python3.
+# If the host has none that is new enough, the script downloads the one of orch's releases to .venv-python.
 # ORCH_VENV names a directory to use in place of .venv.
 #
 # The script is safe to rerun. It needs root (or sudo) only when packages are missing.
@@ -19,13 +20,14 @@ export PATH="$PATH:/usr/sbin:/sbin"
 export PIP_USER=0
 
 venv=${ORCH_VENV:-.venv}
+downloaded=.venv-python
 
 # Each entry is WHAT:PACKAGE, where WHAT is a command, a library or a pattern of files that the Debian package provides.
 node_needs=(
   ip:iproute2 nft:nftables mount:mount libseccomp.so.2:libseccomp2 '/etc/ssl/certs/ca-*.crt:ca-certificates' haproxy:haproxy
   mkfs.ext4:e2fsprogs libnftables.so.1:libnftables1 restic:restic rsync:rsync mkfs.btrfs:btrfs-progs ssh:openssh-client
 )
-build_needs=(zstd:zstd '/etc/ssl/certs/ca-*.crt:ca-certificates')
+build_needs=(/usr/bin/python3:python3 zstd:zstd '/etc/ssl/certs/ca-*.crt:ca-certificates')
 # For compose-examples/hello.
 example_needs=(busybox:busybox-static curl:curl)
 # redis-tools contains the Redis server, but no service that starts it.
@@ -50,29 +52,38 @@ fail() { say "$*"; exit 1; }
 
 needs=("${node_needs[@]}")
 case "${1:-}" in
-  --build-tools) needs=("${build_needs[@]}") ;;
   "" | --no-dev-tools) needs+=("${example_needs[@]}") ;;
   --tests) needs+=("${example_needs[@]}" "${test_needs[@]}") ;;
-  --python-only | --print-python) needs=() ;;
+  --python-only | --print-python | --build-tools) needs=() ;;
   *) fail "unknown option $1: see the usage at the top of this script" ;;
 esac
 
 # Prints the real path of an interpreter, which is outside of any virtual environment; fails if it is too old.
 resolve_python() {
-  "$1" -I -c 'import os, sys; sys.version_info >= (3, 11) or sys.exit(1); print(os.path.realpath(sys._base_executable))' 2>/dev/null
+  "$1" -I -c 'import os, sys; sys.version_info >= (3, 15) or sys.exit(1); print(os.path.realpath(sys._base_executable))' 2>/dev/null
 }
 
 # Prints the interpreter to use. The arguments are candidates to try before those on PATH.
 find_python() {
   local candidate
   if [ -n "${PYTHON:-}" ]; then
-    resolve_python "$PYTHON" || fail "cannot use PYTHON=$PYTHON: it is not Python 3.11 or newer; correct or unset it"
+    resolve_python "$PYTHON" || fail "cannot use PYTHON=$PYTHON: it is not Python 3.15 or newer; correct or unset it"
     return
   fi
   for candidate in "$@" python3 $(compgen -c python3. | grep -Ex 'python3\.[0-9]+' | sort -urV); do
     if resolve_python "$candidate"; then return; fi
   done
-  fail "cannot find Python 3.11 or newer on PATH: install one, or set PYTHON to its path"
+  download_python >&2 || fail "cannot find or download Python 3.15: install it, or set PYTHON to its path"
+  resolve_python "$downloaded/bin/python3"
+}
+
+# The stamp is written last, so an interrupted download is redone.
+download_python() {
+  cmp -s deploy/package/python.lock "$downloaded/orch-stamp" && return
+  install_missing "${build_needs[@]}"
+  say "downloading Python to $downloaded"
+  rm -rf "$downloaded"
+  /usr/bin/python3 -I tools/bundled_python.py "$downloaded" && cp deploy/package/python.lock "$downloaded/orch-stamp"
 }
 
 is_installed() {
@@ -139,21 +150,23 @@ install_packages() {
   done
 }
 
-if [ "${1:-}" = --print-python ]; then
-  find_python
-  exit
-fi
-[ -n "${PYTHON:-}" ] || compgen -c python3 >/dev/null || install_packages python3
-missing=()
-for need in "${needs[@]}"; do
-  package=${need#*:}
-  is_installed "${need%%:*}" || [[ " ${missing[*]-} " == *" $package "* ]] || missing+=("$package")
-done
-if [ "${1:-}" = --build-tools ]; then
+# Prints the packages that provide those of the given needs that are not met.
+missing_packages() {
+  local need
+  for need in "$@"; do is_installed "${need%%:*}" || echo "${need#*:}"; done | sort -u
+}
+
+install_missing() {
+  local missing=($(missing_packages "$@"))
   [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
-  exit
-fi
+}
+
+case "${1:-}" in
+  --print-python) find_python; exit ;;
+  --build-tools) install_missing "${build_needs[@]}"; exit ;;
+esac
 python=$(find_python "$venv/bin/python")
+missing=($(missing_packages "${needs[@]}"))
 installing=
 if ! "$python" -I -c 'import ensurepip, venv' 2>/dev/null; then
   install_packages "${python##*/}-venv" "${missing[@]}"

@@ -5,7 +5,7 @@
 #   tests/run.sh                 about 7 minutes on two cores
 #   tests/run.sh --quick         only the static checks and what plain pytest runs; needs no root
 #   tests/run.sh [...] -- ARGS   passes ARGS to pytest (-k name, -x, --lf)
-#   PYTHON=python3.14 tests/run.sh   recreates .venv with that interpreter first
+#   PYTHON=python3.15 tests/run.sh   recreates .venv with that interpreter first
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

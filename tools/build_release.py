@@ -5,7 +5,7 @@ Nothing is compiled or emulated. The interpreter is unpacked from the conda-forg
 deploy/package/python.lock, and the dependencies are the wheels in requirements-dev.lock. This machine's copy of the
 same interpreter runs pip and writes the bytecode for both architectures. See decision 128.
 
-It needs Linux, Python 3.11, zstd and dpkg-deb. Downloads are cached in ~/.cache/orch-release.
+It needs Linux, Python 3.11 or newer, zstd and dpkg-deb. Downloads are cached in ~/.cache/orch-release.
 """
 
 from __future__ import annotations
@@ -14,30 +14,23 @@ import argparse
 import email
 import gzip
 import hashlib
-import json
 import os
 import platform
 import re
 import shlex
 import shutil
-import subprocess
 import sys
 import tempfile
 import tomllib
-import urllib.request
 import zipfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-PACKAGING = ROOT / "deploy/package"
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "orch-release")
-#: The kernel's name for each of Debian's architectures.
-MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
+from bundled_python import (CACHE, HOST_CERTIFICATES, MACHINES, PACKAGING, ROOT, Component, interpreter_of, read_texts, run, sha256, unpack_conda_packages, unpack_for_this_machine, use_host_certificates)
+
 #: The newest glibc 2.x that a wheel may need. `control` depends on the same version.
 GLIBC_MINOR = 34
-HOST_CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 #: The parts of the interpreter that orch never uses. Most need libraries that are not bundled.
 UNUSED = (
     *("compiler_compat", "include", "share", "lib/*.a", "lib/cmake", "lib/pkgconfig", "lib/libpython*"),
@@ -60,17 +53,6 @@ DEBIAN_SCRIPTS = {
 
 
 @dataclass(frozen=True)
-class Component:
-    """A bundled project, for the list of licences."""
-
-    name: str
-    version: str
-    licence: str
-    #: The contents of its licence files.
-    texts: tuple[str, ...]
-
-
-@dataclass(frozen=True)
 class Build:
     """What the packages of all architectures have in common."""
 
@@ -83,102 +65,9 @@ class Build:
     name: str
 
 
-def run(*command: str | Path, **environment: str) -> None:
-    """Runs a program, and exits if it fails. The program has then printed the reason."""
-    settings = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    # pip.conf may ask for --user, which cannot be combined with --target.
-    settings |= {"PIP_USER": "0", "PIP_ROOT_USER_ACTION": "ignore", "PIP_REQUIRE_VIRTUALENV": "0", **environment}
-    if subprocess.run(command, env=settings, cwd=ROOT, check=False).returncode:
-        sys.exit(f"build_release: this command has failed: {shlex.join(map(str, command))[:200]}")
-
-
-def sha256(path: Path) -> str:
-    """Returns a file's SHA-256 in hexadecimal."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def download(url: str, digest: str) -> Path:
-    """Returns the cached file with the contents of a URL, and exits if it does not have the locked SHA-256."""
-    path = CACHE / url.rpartition("/")[2]
-    if path.exists() and sha256(path) == digest:
-        return path
-    try:
-        with urllib.request.urlopen(url, timeout=120) as response:  # noqa: S310 -- the lock file's address
-            content = response.read()
-    except OSError as error:
-        sys.exit(f"build_release: cannot download {url}: {error}; behind a proxy, set https_proxy")
-    if hashlib.sha256(content).hexdigest() != digest:
-        sys.exit(f"build_release: {url} does not have the checksum in {PACKAGING}/python.lock")
-    path.write_bytes(content)
-    return path
-
-
-def unpack_conda_packages(group: str, tree: Path, prefix: str) -> list[Component]:
-    """Unpacks a group of python.lock in `tree`, so that it works once that directory has the path `prefix`."""
-    components = []
-    tree.mkdir(exist_ok=True)
-    for line in (PACKAGING / "python.lock").read_text().splitlines():
-        if not line.startswith(f"{group} "):
-            continue
-        _, digest, url = line.split()
-        with tempfile.TemporaryDirectory(dir=tree.parent) as name, zipfile.ZipFile(download(url, digest)) as package:
-            scratch = Path(name)
-            package.extractall(scratch)
-            for part, directory in (("pkg", tree), ("info", scratch)):
-                (archive,) = scratch.glob(f"{part}-*.tar.zst")
-                run("tar", "--extract", "--zstd", "--no-same-owner", "--directory", directory, "--file", archive)
-            entries = json.loads((scratch / "info/paths.json").read_text())["paths"]
-            for entry in entries:
-                if placeholder := entry.get("prefix_placeholder"):
-                    relocate(tree / entry["_path"], placeholder, prefix, is_binary=entry["file_mode"] == "binary")
-            index = json.loads((scratch / "info/index.json").read_text())
-            # Python has its licence among its own files, and the others have theirs in either archive's info/.
-            own = [tree / entry["_path"] for entry in entries if entry["_path"].endswith("/LICENSE.txt")]
-            texts = read_texts([*own, *scratch.glob("info/licenses/**/*"), *tree.glob("info/licenses/**/*")])
-            shutil.rmtree(tree / "info", ignore_errors=True)
-            components.append(Component(index["name"], index["version"], index["license"], texts))
-    return components
-
-
-def relocate(path: Path, placeholder: str, prefix: str, *, is_binary: bool) -> None:
-    """Replaces the long placeholder that conda's packages have for their directory, as conda's installers do.
-
-    In a binary file, each C string keeps its length and is padded with zeros.
-    """
-    old, new = os.fsencode(placeholder), os.fsencode(prefix)
-
-    def replace_in_string(match: re.Match[bytes]) -> bytes:
-        return match[0].replace(old, new).ljust(len(match[0]), b"\0")
-
-    content = path.read_bytes()
-    if is_binary:
-        path.write_bytes(re.sub(re.escape(old) + b"[^\0]*", replace_in_string, content))
-    else:
-        path.write_bytes(content.replace(old, new))
-
-
-def read_texts(paths: Sequence[Path]) -> tuple[str, ...]:
-    """Returns the contents of those paths that are files."""
-    return tuple(path.read_text(errors="replace") for path in sorted(paths) if path.is_file())
-
-
-def interpreter_of(tree: Path) -> Path:
-    """Returns the real file of a tree's interpreter, such as bin/python3.13."""
-    return (tree / "bin/python3").resolve()
-
-
 def site_packages(tree: Path) -> Path:
     """Returns the directory for a tree's Python packages."""
     return tree / "lib" / interpreter_of(tree).name / "site-packages"
-
-
-def use_host_certificates(tree: Path) -> None:
-    """Makes the bundled OpenSSL trust the host's certificate authorities, including those that were added locally."""
-    shutil.rmtree(tree / "ssl")
-    (tree / "ssl").mkdir()
-    (tree / "ssl/cert.pem").symlink_to(HOST_CERTIFICATES)
-    (tree / "ssl/certs").symlink_to(Path(HOST_CERTIFICATES).parent)
 
 
 def package_names(file: str) -> list[str]:
@@ -189,11 +78,9 @@ def package_names(file: str) -> list[str]:
 def prepare(work: Path, output: Path, address: str) -> Build:
     """Sets up the interpreter that does the build, and builds the wheel in `output`."""
     tree = work / "builder"
-    (architecture,) = (name for name, machine in MACHINES.items() if machine == platform.machine())
-    unpack_conda_packages(architecture, tree, str(tree))
+    unpack_for_this_machine(tree)
     unpack_conda_packages("build", tree, str(tree))
     shutil.copytree(tree / "site-packages", site_packages(tree), dirs_exist_ok=True)
-    use_host_certificates(tree)
     python = interpreter_of(tree)
     # The wheel's man page is generated from orch's own code, so that needs orch's dependencies too.
     names = [*package_names("build-packages.txt"), *package_names("node-packages.txt")]
@@ -203,7 +90,8 @@ def prepare(work: Path, output: Path, address: str) -> Build:
     (wheel,) = output.iterdir()
 
     digest = hashlib.sha256()
-    inputs = [wheel, Path(__file__), ROOT / "requirements-dev.lock", *ROOT.glob("deploy/**/*"), *ROOT.glob("docs/**/*")]
+    tools = [Path(__file__), ROOT / "tools/bundled_python.py"]
+    inputs = [wheel, *tools, ROOT / "requirements-dev.lock", *ROOT.glob("deploy/**/*"), *ROOT.glob("docs/**/*")]
     for path in sorted(filter(Path.is_file, inputs), key=lambda path: (path != wheel, path)):
         digest.update(path.read_bytes())
     version = wheel.name.split("-")[1]

@@ -35,9 +35,6 @@ jobs:
             command: docs/site/build.sh
           - name: dependency audit
             command: tests/scripts/audit-dependencies.sh || [ $? = 77 ] # 77: the database is unreachable
-          - name: other Pythons
-            command: tests/scripts/python-versions.sh
-            root: true
           - name: unit and simulation
             command: .ci/run tests/{unit,simulation,fuzz}
             root: true

@@ -8,7 +8,7 @@ from orch_proto import control_pb2 as orch__proto_dot_control__pb2
 from orch_proto import node_pb2 as orch__proto_dot_node__pb2
 from orch_proto import objects_pb2 as orch__proto_dot_objects__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -24,7 +24,7 @@ def checked_extents(numbers: Sequence[int], *, file_bytes: int, stored_bytes: in
     """
     if len(numbers) % 2:
         raise _invalid("an offset has no size")
-    extents = tuple(map(Extent, numbers[::2], numbers[1::2]))
+    extents = tuple(map(Extent, numbers[::2], numbers[1::2], strict=True))
     end = 0
     for extent in extents:
         if extent.offset < end or extent.offset + extent.size > file_bytes:

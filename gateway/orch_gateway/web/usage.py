@@ -77,7 +77,7 @@ def _sum(usage: Usage, curves: Sequence[UsageCurve], column: str) -> list[float]
     for curve in curves:
         values = getattr(curve, column)
         first = curve.about.first_step
-        total[first : first + len(values)] = map(add, total[first:], values)
+        total[first : first + len(values)] = map(add, total[first:], values, strict=False)
     return total
 
 

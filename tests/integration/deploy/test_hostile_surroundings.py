@@ -22,7 +22,7 @@ def dependencies_of(requirements: list[str]) -> set[str]:
     pending, needed = list(requirements), set()
     while pending:
         each = Requirement(pending.pop())
-        if not each.marker or each.marker.evaluate({"python_version": "3.11", "python_full_version": "3.11.0"}):
+        if not each.marker or each.marker.evaluate():
             needed.add(canonicalize_name(each.name))
             pending += metadata.requires(each.name) or []
     return needed

@@ -3,7 +3,7 @@
 # kernel and network, and removes the system afterwards. Needs root and .venv.
 #
 #   tests/support/guest/fresh-debian.sh bookworm tests/run.sh
-#   tests/support/guest/fresh-debian.sh trixie 'PYTHON=/var/cache/orch-tests/python-3.15/bin/python tests/run.sh'
+#   tests/support/guest/fresh-debian.sh trixie deploy/quickstart.sh
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 export PATH="$PATH:/usr/sbin:/sbin"

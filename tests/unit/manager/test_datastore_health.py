@@ -74,7 +74,7 @@ def test_findings(status: ExternalDatastoreStatus, problem: ExternalDatastoreErr
     """Each fault gives its findings with advice, and no others."""
     found = [f"{each.what}; {each.advice}" for each in describe(status, problem, DAY_MS).findings]
     assert len(found) == len(expected), found
-    assert all(map(re.search, expected, found)), found
+    assert all(map(re.search, expected, found, strict=True)), found
 
 
 async def on_etcd(external: ExternalDatastoreStatus, **changes: object) -> SimulatedCluster:

@@ -136,7 +136,7 @@ class Trial:
         self._memory.reset()
         before = self._memory.growth_bytes()
         outcomes = [Outcome() for _ in call.requests]
-        async with running(map(lambda each, outcome: each.send(outcome), call.requests, outcomes)) as tasks:
+        async with running(map(lambda each, outcome: each.send(outcome), call.requests, outcomes, strict=True)) as tasks:
             await asyncio.wait(tasks, timeout=QUICK_S)
             costly = [
                 request
