@@ -27,7 +27,21 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from bundled_python import (CACHE, HOST_CERTIFICATES, MACHINES, PACKAGING, ROOT, Component, interpreter_of, read_texts, run, sha256, unpack_conda_packages, unpack_for_this_machine, use_host_certificates)
+from bundled_python import (
+    CACHE,
+    HOST_CERTIFICATES,
+    MACHINES,
+    PACKAGING,
+    ROOT,
+    Component,
+    interpreter_of,
+    read_texts,
+    run,
+    sha256,
+    unpack_conda_packages,
+    unpack_for_this_machine,
+    use_host_certificates,
+)
 
 #: The newest glibc 2.x that a wheel may need. `control` depends on the same version.
 GLIBC_MINOR = 34

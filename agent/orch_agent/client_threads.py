@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final
 from weakref import WeakValueDictionary
 
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 
-_T = TypeVar("_T")
-_Arguments = TypeVarTuple("_Arguments")
 #: How long a pool is kept alive after a call is submitted. Without this, each task of a deploy would make the event
 #: loop wait for a new thread to start.
 _LINGER_S: Final = 2.0
@@ -20,7 +18,7 @@ _LINGER_S: Final = 2.0
 _pools: Final[WeakValueDictionary[str, ThreadPoolExecutor]] = WeakValueDictionary()
 
 
-async def run_for_client(client: str, function: Callable[[], _T]) -> _T:
+async def run_for_client[T](client: str, function: Callable[[], T]) -> T:
     """Runs a blocking function in the client's own thread pool, and returns its result.
 
     If all of that pool's threads are busy, the call waits for one.
@@ -33,7 +31,7 @@ async def run_for_client(client: str, function: Callable[[], _T]) -> _T:
     return await loop.run_in_executor(pool, lambda _pool: function(), pool)
 
 
-async def run_for_stack(task: Task, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
+async def run_for_stack[*Arguments, T](task: Task, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Runs a blocking function in the thread pool of the task's stack, and returns its result.
 
     Use this for work on files that the task's container controls, because the container can make such work arbitrarily
@@ -50,13 +48,13 @@ def stack_key(task: Task) -> str:
     return f"stack {task.team or task.stack_id or task.service_id}"
 
 
-def for_threads(function: Callable[[*_Arguments], Coroutine[None, None, _T]]) -> Callable[[*_Arguments], _T]:
+def for_threads[*Arguments, T](function: Callable[[*Arguments], Coroutine[None, None, T]]) -> Callable[[*Arguments], T]:
     """Returns a blocking version of a coroutine function, which a thread can call to run it on the current loop."""
     loop = asyncio.get_running_loop()
     return lambda *arguments: asyncio.run_coroutine_threadsafe(function(*arguments), loop).result()
 
 
-async def run_to_the_end(work: Callable[[], _T]) -> _T:
+async def run_to_the_end[T](work: Callable[[], T]) -> T:
     """Runs a blocking function in a thread, and waits for it to finish even if the caller is cancelled.
 
     The cancellation is raised afterwards, so that the caller's clean-up finds everything that the function created.

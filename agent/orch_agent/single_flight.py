@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
-from typing import Any, Generic, TypeVar
-
-_Result = TypeVar("_Result")
+from typing import Any
 
 
-class SingleFlight(Generic[_Result]):
+class SingleFlight[Result]:
     """Deduplicates concurrent asynchronous work: callers with the same key share one run and its result.
 
     Results are not cached, so a later call with that key runs the work again.
     """
 
     def __init__(self) -> None:
-        self._running: dict[Hashable, asyncio.Task[_Result]] = {}
+        self._running: dict[Hashable, asyncio.Task[Result]] = {}
 
-    async def run(self, key: Hashable, start: Callable[[], Coroutine[Any, Any, _Result]]) -> _Result:
+    async def run(self, key: Hashable, start: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """Starts the work for `key` by calling `start`, or joins the run in progress, and returns its result.
 
         If the work fails, every caller gets its error. The work continues even if every caller is cancelled.

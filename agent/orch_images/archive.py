@@ -83,7 +83,7 @@ class _ArchivedImage:
 
 
 def _unpack(
-    members: "_Members", image: _ArchivedImage, layers: LayerStore, limits: ArchiveLimits, unpack_limits: UnpackLimits
+    members: _Members, image: _ArchivedImage, layers: LayerStore, limits: ArchiveLimits, unpack_limits: UnpackLimits
 ) -> None:
     document = read_config(image.config_raw)
     if len(document.diff_ids) != len(image.layers):
@@ -108,7 +108,7 @@ def _unpack(
         )
 
 
-def _documents(members: "_Members") -> tuple[bytes, ...]:
+def _documents(members: _Members) -> tuple[bytes, ...]:
     listed = _sequence(_json(members.document(ORIGIN_MEMBER), ORIGIN_MEMBER), ORIGIN_MEMBER)
     if len(listed) > ORIGIN_DOCUMENTS_MAX:
         raise LimitExceeded(
@@ -120,7 +120,7 @@ def _documents(members: "_Members") -> tuple[bytes, ...]:
 # ---- docker save ------------------------------------------------------------------------------------
 
 
-def _docker_images(members: "_Members") -> Iterator[_ArchivedImage]:
+def _docker_images(members: _Members) -> Iterator[_ArchivedImage]:
     manifest = _json(members.document("manifest.json"), "manifest.json")
     if not isinstance(manifest, list) or not manifest:
         raise _malformed("manifest.json is not a list of images")
@@ -146,7 +146,7 @@ def _digest_in_name(name: str) -> str | None:
 # ---- OCI layout -------------------------------------------------------------------------------------
 
 
-def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
+def _oci_images(members: _Members) -> Iterator[_ArchivedImage]:
     if "index.json" not in members:
         raise ArchiveRefused(
             "the archive has neither manifest.json nor index.json, so it contains no image; create it with "
@@ -172,7 +172,7 @@ def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
 
 
 def _oci_image(
-    members: "_Members", index: manifests.ImageIndex, names: tuple[reference.Reference, ...]
+    members: _Members, index: manifests.ImageIndex, names: tuple[reference.Reference, ...]
 ) -> _ArchivedImage | None:
     """Returns the image in an OCI layout's index that best matches this node's platform.
 

@@ -44,7 +44,7 @@ class Index:
 
     def with_image(
         self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int, *, is_loaded: bool = False
-    ) -> "Index":
+    ) -> Index:
         """Returns a copy of the index with an image added, and `names` assigned to it at the given time.
 
         `is_loaded` means that the image came from an archive, so its new digest references are marked as unconfirmed.
@@ -65,11 +65,11 @@ class Index:
         """
         return max([now_unix_ms(), *(self.tagged_at.get(name, 0) + 1 for name in names)])
 
-    def without_names(self, names: tuple[str, ...]) -> "Index":
+    def without_names(self, names: tuple[str, ...]) -> Index:
         """Returns a copy of the index without the given names. Their images are kept."""
         return replace(self, references={name: target for name, target in self.references.items() if name not in names})
 
-    def without_image(self, image_id: str) -> "Index":
+    def without_image(self, image_id: str) -> Index:
         """Returns the index without an image and its names."""
         return Index(
             {key: entry for key, entry in self.images.items() if key != image_id},
@@ -108,7 +108,7 @@ def _parse(path: Path) -> Index | None:
         # The lookup raises KeyError for a name without an image, so that such an index counts as damaged.
         references = {name: images[image_id].id for name, image_id in raw["references"].items()}
         return Index(images, references, dict(raw["tagged_at"]), frozenset(raw.get("loaded", ())))
-    except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError, AttributeError:
         return None
 
 

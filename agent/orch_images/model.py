@@ -192,7 +192,7 @@ def write_config(document: ConfigDocument) -> bytes:
     return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def _read_healthcheck(reader: "_Reader", value: object) -> HealthCheck | None:
+def _read_healthcheck(reader: _Reader, value: object) -> HealthCheck | None:
     if value is None:
         return None
     raw = reader.fields(value, "config.Healthcheck")
@@ -225,7 +225,7 @@ def _write_healthcheck(check: HealthCheck | None) -> dict[str, Any] | None:
     return raw
 
 
-def _read_history(reader: "_Reader", value: object) -> HistoryEntry:
+def _read_history(reader: _Reader, value: object) -> HistoryEntry:
     raw = reader.fields(value, "history[]")
     return HistoryEntry(
         created_by=reader.string(raw.get("created_by"), "history[].created_by"),

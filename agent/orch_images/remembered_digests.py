@@ -29,7 +29,7 @@ class RememberedDigests:
         key = digests.of_bytes(json.dumps(subject).encode())
         try:
             known = msgspec.json.decode(self._path.read_bytes(), type=dict[str, str])
-        except (FileNotFoundError, msgspec.DecodeError, UnicodeError):
+        except FileNotFoundError, msgspec.DecodeError, UnicodeError:
             known = {}
         if key not in known:
             known[key] = compute()

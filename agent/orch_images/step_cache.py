@@ -114,7 +114,7 @@ def _read(path: Path) -> CachedStep | None:
     """Reads a cached step from its file. Returns None, a cache miss, if the file is missing or damaged."""
     try:
         return CachedStep(**json.loads(path.read_bytes()))
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return None
 
 

@@ -11,12 +11,11 @@ import resource
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from orch_kernel import mounts
 from orch_kernel.process import CLONE_NEWNS, unshare
 
-_Result = TypeVar("_Result")
 _READ_ONLY: Final = mounts.MOUNT_ATTR_RDONLY | mounts.MOUNT_ATTR_NOSUID
 #: The mount attributes of writable directories. An image layer can contain any executables and device nodes that a user
 #: has put there, so neither may be usable.
@@ -26,7 +25,7 @@ _OPEN_FILES: Final = 8192
 _outside: list[ThreadPoolExecutor] = []
 
 
-def outside(function: Callable[[], _Result]) -> _Result:
+def outside[Result](function: Callable[[], Result]) -> Result:
     """Runs `function` outside the private root, where the node's files are visible, and returns its result.
 
     The function runs in the one thread that stayed in the node's mount namespace, or directly if the process has no

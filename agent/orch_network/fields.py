@@ -6,15 +6,13 @@ msgspec enforces the constraints, such as lengths and patterns, when it reads a 
 from __future__ import annotations
 
 import re
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
 from orch_network import limits
 from orch_network.errors import InvalidRequest
-
-T = TypeVar("T")
 
 # IDs become file names, so they must not start with a dot or a dash.
 _ID = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}"
@@ -34,7 +32,7 @@ class Value(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The base class of the protocol's values: an immutable struct that rejects unknown keys when read from JSON."""
 
 
-def read(value: object, kind: type[T], where: str) -> T:
+def read[T](value: object, kind: type[T], where: str) -> T:
     """Validates decoded JSON, and converts it to the type ``kind``.
 
     Raises:

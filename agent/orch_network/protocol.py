@@ -10,7 +10,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -55,9 +55,6 @@ OP_STATUS = "status"
 OP_STATS = "stats"
 OP_RECONCILE = "reconcile"
 OP_SHUTDOWN = "shutdown"
-
-
-T = TypeVar("T")
 
 
 class ForwardingMode(StrEnum):
@@ -248,7 +245,7 @@ class Service(Value, frozen=True):
         return self.endpoints or self.starting
 
 
-def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
+def difference[T](old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
     """Compares two sequences, and returns (the items only in ``old``, the items only in ``new``).
 
     The comparison is fast for items that are the same object in both sequences.

@@ -16,13 +16,11 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
 from orch_network.errors import InvalidRequest
-
-T = TypeVar("T")
 
 _MIN_COMPACTION_BYTES = 64 << 10
 _MAX_JOURNAL_BYTES = 64 << 20
@@ -126,7 +124,7 @@ class DesiredStateStore:
         """Returns the sorted ``KIND+KEY`` names of all objects."""
         return sorted(self._lines)
 
-    def load(self, kind: str, read: Callable[[object], T]) -> Iterator[T]:
+    def load[T](self, kind: str, read: Callable[[object], T]) -> Iterator[T]:
         """Yields the stored objects of one kind, each followed by its amendments, after converting them with ``read``.
 
         An unreadable line is reported to ``on_bad_line``, and is skipped together with that object's later amendments.

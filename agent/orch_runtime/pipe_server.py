@@ -234,7 +234,7 @@ def serve(control_fd: int) -> None:
                 _answer(channel, pipe)
         except TimeoutError:  # The pipe is idle. Its next request starts a new thread.
             poller.modify(channel, _ONCE)
-        except (OSError, EOFError):  # The client has closed the channel.
+        except OSError, EOFError:  # The client has closed the channel.
             os.close(pipe)
             poller.unregister(channel)
             del held[channel.fileno()]

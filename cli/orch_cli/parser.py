@@ -25,7 +25,7 @@ class Parser(argparse.ArgumentParser):
         self._command = command
         #: The result of `synopsis`, saved before parsing, during which argparse changes the arguments' declarations.
         self._synopsis = ""
-        self.color = False  # Python 3.14 colours help, and `EscapingStream` would show the sequences as text
+        self.color = False  # argparse colours help, and `EscapingStream` would show the sequences as text
 
     def parse_words(self, words: list[str], *, options_first: bool) -> argparse.Namespace:
         """Parses a command's arguments, accepting Docker's syntax where argparse does not.
@@ -115,10 +115,10 @@ class Parser(argparse.ArgumentParser):
         first = self._option_string_actions.get(word[:2])
         return first is not None and first.nargs == 0 and word[2:3].isalpha()
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         """Returns the help, followed by the command's examples. They are not wrapped, so that they can be pasted."""
         examples = "".join(f"  {line}\n" for line in example_lines(self._command))
-        return super().format_help() + (f"\nexamples:\n{examples}" if examples else "")
+        return super().format_help(formatter) + (f"\nexamples:\n{examples}" if examples else "")
 
     def error(self, message: str) -> NoReturn:
         """Raises `UsageError` for a parse error, instead of exiting as argparse does."""

@@ -180,7 +180,7 @@ async def _join(playground: PlaygroundRecord, node: NodeLayout, manager: NodeLay
                 if not (await joining.info()).cluster_id:
                     await joining.join(str(manager.address), token, advertise_address=str(node.address))
                 return
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             if attempt == _JOIN_ATTEMPTS:
                 raise
 

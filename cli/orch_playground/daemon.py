@@ -168,5 +168,5 @@ async def info(node: NodeLayout) -> daemon_pb2.NodeInfoResponse | None:
     try:
         async with connect_daemon(str(node.manager_socket)) as daemon:
             return await daemon.info(timeout_s=_CALL_TIMEOUT_S)
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         return None

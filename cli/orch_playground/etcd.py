@@ -141,7 +141,7 @@ def state(layout: Layout, member: NodeLayout) -> str:
     try:
         connection.request("GET", "/metrics")
         metrics = connection.getresponse().read().splitlines()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return "does not respond"
     finally:
         connection.close()

@@ -45,7 +45,7 @@ def load(layout: Layout) -> Faults:
             frozenset((str(source), str(target)) for source, target in content["cuts"]),
             {str(node): Delay(float(delay), float(jitter)) for node, (delay, jitter) in content["delays"].items()},
         )
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return Faults()
 
 

@@ -85,7 +85,7 @@ def _runs_module(pid: int, module: str) -> bool:
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         status = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     in_inner_namespace = any(line.startswith("NSpid:") and len(line.split()) > 2 for line in status.splitlines())
     return module.encode() in words and not in_inner_namespace

@@ -38,7 +38,7 @@ class ProcessId:
         """Sends a signal. Returns False if the process no longer exists."""
         try:
             handle = os.open(f"/proc/{self.pid}", os.O_RDONLY | os.O_DIRECTORY)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return False
         try:
             # Checking after the open ensures that the handle does not refer to a reused PID.
@@ -82,7 +82,7 @@ def _stat(pid: int) -> list[bytes]:
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
     return stat[stat.rindex(b")") + 2 :].split()
 
@@ -105,7 +105,7 @@ def in_network_namespace(*namespaces: Path) -> list[ProcessId]:
 def _inode(path: Path) -> tuple[int, int] | None:
     try:
         stat = path.stat()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return None
     return stat.st_dev, stat.st_ino
 
@@ -121,7 +121,7 @@ def with_directory_option(*directories: Path) -> list[ProcessId]:
     def matches(pid: int) -> bool:
         try:
             words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return False
         return any(
             option in {b"--run-dir", b"--root"} and (value in paths or value.startswith(prefixes))

@@ -105,7 +105,7 @@ def daemon_of(node: NodeLayout) -> ProcessId | None:
     try:
         pid, start_time = node.daemon_file.read_text(encoding="ascii").split()
         return ProcessId(int(pid), int(start_time))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 
@@ -158,7 +158,7 @@ def load_or_guess(name: str) -> PlaygroundRecord:
     path = Layout(name, DEFAULT_SUBNET, 1).record
     try:
         return _parse(name, path)
-    except (OSError, FailedPrecondition):
+    except OSError, FailedPrecondition:
         # Assume that there was an etcd: removing members that never existed does no harm.
         layout = Layout(name, DEFAULT_SUBNET, _guess_node_count(name), has_etcd=True)
         return PlaygroundRecord(layout, managers=1, show_metrics=False, share_images=False)

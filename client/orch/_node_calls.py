@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
@@ -15,13 +15,12 @@ from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import NodeCall
 from orch_rpc.errors import NotFound, Unavailable, from_call_error, rpc_errors
 
-T = TypeVar("T")
 #: Extra time for a call's timeout, which allows for an election and for the nodes to reconnect to the new leader.
 _SPARE_S: Final = (defaults.LEADER_WAIT_MS + defaults.AGENT_ATTACH_WAIT_MS) / 1000 + 5
 
 
 @dataclass(frozen=True)
-class NodeResult(Generic[T]):
+class NodeResult[T]:
     """One node's answer to a call that went to several nodes."""
 
     #: The node's ID.

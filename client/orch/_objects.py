@@ -6,7 +6,7 @@ import builtins
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection
 from orch._connection.notices import Notice
@@ -26,13 +26,13 @@ from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Servi
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import InvalidArgument, OutOfDate, rpc_errors
 
-T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
-R = TypeVar("R")
 _UPDATE_ATTEMPTS: Final = 5
+
+type ClusterObject = Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume
 
 
 @dataclass(frozen=True)
-class WriteResult(Generic[T]):
+class WriteResult[T: ClusterObject]:
     """The outcome of creating or updating an object."""
 
     #: The object as it is stored now.
@@ -41,7 +41,7 @@ class WriteResult(Generic[T]):
     warnings: tuple[str, ...] = ()
 
 
-class Objects(Generic[T]):
+class Objects[T: ClusterObject]:
     """The base class of the handles for one kind of stored object, such as services or nodes.
 
     Reads are linearizable, unless the client allows stale reads.
@@ -186,7 +186,7 @@ def of_services(identifiers: set[str]) -> list[Filter]:
     return as_filters(service=identifiers) if len(identifiers) <= defaults.FILTER_VALUES else []
 
 
-async def repeat_if_out_of_date(attempt: Callable[[], Awaitable[R]]) -> R:
+async def repeat_if_out_of_date[R](attempt: Callable[[], Awaitable[R]]) -> R:
     """Runs a read-modify-write function, and retries it if the write fails with `OutOfDate`.
 
     Raises:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from orch._objects import Objects, WriteResult
 from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest
@@ -11,10 +11,8 @@ from orch_proto.objects_pb2 import Config, Secret
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
 from orch_proto.types_pb2 import Annotations
 
-D = TypeVar("D", bound=Secret | Config)
 
-
-class DataObjects(Objects[D]):
+class DataObjects[D: Secret | Config](Objects[D]):
     """The base class of `Secrets` and `Configs`, which manage named, immutable data that tasks mount as a file."""
 
     async def create(

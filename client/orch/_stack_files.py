@@ -1,7 +1,7 @@
 """The public functions that load and validate stack files.
 
-Every command imports the client, but few commands read a stack file. `_loader` therefore imports the Compose loader and
-YAML lazily, just as the command table imports commands lazily. This is the client's only lazy import (decision 42).
+Every command imports the client, but few commands read a stack file. This module therefore imports the Compose loader
+and YAML lazily, as the command table does with commands. This is the client's only lazy import (decision 42).
 """
 
 from __future__ import annotations
@@ -10,8 +10,6 @@ import asyncio
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from importlib import import_module
-from types import ModuleType
 from typing import Any, BinaryIO
 
 from orch._connection.connection import Connection
@@ -20,6 +18,7 @@ from orch_compose.syntax.report import ComposeError, Problem
 from orch_model.stored_variables import read_only_reason
 from orch_proto.control_pb2 import GetStackSourceRequest, GetStackSourceResponse
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, rpc_errors
+lazy import orch._stack_loader as loader
 
 
 class StackFileError(InvalidArgument):
@@ -62,10 +61,9 @@ def load_stack(
         InvalidArgument: a file cannot be read, or is too large.
         NotFound: no file was given, and there is no default file.
     """
-    with _loader() as loader:
+    with _stack_file_errors():
         sources = loader.read_sources(files, name, profiles, env_files, environment)
-        stack: LoadedStack = loader.load(sources, check_only=check_only)
-    return stack
+        return loader.load(sources, check_only=check_only)
 
 
 def check_stack(
@@ -83,10 +81,9 @@ def check_stack(
     Returns:
         The merged and interpolated stack file as plain dicts and lists, and the warnings.
     """
-    with _loader() as loader:
+    with _stack_file_errors():
         sources = loader.read_sources(files, name, profiles, env_files, environment)
-        document, warnings = loader.check(sources)
-    return document, warnings
+        return loader.check(sources)
 
 
 def stack_name(
@@ -101,10 +98,9 @@ def stack_name(
     The arguments and errors are those of `load_stack`, but the files need only be valid YAML, and their variables may
     be missing.
     """
-    with _loader() as loader:
+    with _stack_file_errors():
         sources = loader.read_sources(files, name, profiles, env_files, environment)
-        found: StackName = loader.name_of(sources)
-    return found
+        return loader.name_of(sources)
 
 
 async def load_with_stored_variables(
@@ -117,7 +113,7 @@ async def load_with_stored_variables(
     environment: Mapping[str, str] | None = None,
 ) -> LoadedStack:
     """Implements `Stacks.load`."""
-    with _loader() as loader:
+    with _stack_file_errors():
         sources = await asyncio.to_thread(loader.read_sources, files, name, profiles, env_files, environment)
         found_name = (await asyncio.to_thread(loader.name_of, sources)).name
         stored = await read_source(connection, found_name, only_variables=True)
@@ -125,8 +121,7 @@ async def load_with_stored_variables(
             why = "it has stored variables, which a reader cannot see"
             raise PermissionDenied(f"cannot load stack {found_name}", why, "use a context with the role deploy")
         variables = dict(stored.source.stored_variables)
-        stack: LoadedStack = await asyncio.to_thread(loader.load, sources, stored_variables=variables)
-    return stack
+        return await asyncio.to_thread(loader.load, sources, stored_variables=variables)
 
 
 async def read_source(connection: Connection, name: str, *, only_variables: bool = False) -> GetStackSourceResponse:
@@ -162,11 +157,10 @@ def edit_stack(
         StackFileError: the stack is not valid after the change, for example because a required variable is missing.
     """
     check_editable(source, removed_variables)
-    with _loader() as loader:
-        stack: LoadedStack = loader.load_edited(
+    with _stack_file_errors():
+        return loader.load_edited(
             source, files=files, variables=variables, removed_variables=removed_variables, environment=environment
         )
-    return stack
 
 
 def check_editable(source: GetStackSourceResponse, removed_variables: Collection[str] = ()) -> None:
@@ -183,9 +177,9 @@ def check_editable(source: GetStackSourceResponse, removed_variables: Collection
 
 
 @contextmanager
-def _loader() -> Iterator[ModuleType]:
-    """Imports and yields the module that runs the Compose loader, and converts `ComposeError` to `StackFileError`."""
+def _stack_file_errors() -> Iterator[None]:
+    """Converts `ComposeError` to `StackFileError`."""
     try:
-        yield import_module("orch._stack_loader")
+        yield
     except ComposeError as error:
         raise StackFileError(error.problems) from error

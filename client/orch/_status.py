@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final, get_args
 
 from orch._connection.connection import Connection
-from orch._objects import Objects, T
+from orch._objects import ClusterObject, Objects
 from orch_model.enums import enum_word
 from orch_model.ids import SHORTEST_PREFIX
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
@@ -35,7 +35,7 @@ _EXPLAINED_EVENTS: Final = 200
 _USAGE_S: Final = 2.0
 
 
-async def _by_id(connection: Connection, kind: type[T]) -> dict[str, T]:
+async def _by_id[T: ClusterObject](connection: Connection, kind: type[T]) -> dict[str, T]:
     return {each.id: each for each in await Objects(connection, kind).list(brief=True)}
 
 

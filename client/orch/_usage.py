@@ -143,7 +143,7 @@ def _add_requests(totals: list[list[float]], result: NodeCallResult) -> None:
     if part.stop > len(totals[0]):
         raise ValueError("the figures do not fit the period")
     for total, column in zip(totals, columns, strict=True):
-        total[part] = map(add, total[part], column, strict=False)
+        total[part] = map(add, total[part], column, strict=True)
 
 
 async def read_usage(

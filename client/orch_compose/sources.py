@@ -206,7 +206,7 @@ class SourceReader:
         path = os.path.join(directory, DOTENV)
         try:
             data = self._read_file(path, defaults.STACK_FILE_BYTES)
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        except FileNotFoundError, NotADirectoryError, IsADirectoryError:
             return []
         except OSError as error:
             self._report.error(

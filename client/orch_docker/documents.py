@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import Any, TypeVar
+from typing import Any
 
 from orch_proto.types_pb2 import Meta
 
 Json = dict[str, Any]
-T = TypeVar("T")
 
 
 class InvalidDocumentError(Exception):
@@ -88,7 +87,7 @@ class Document:
     def _path_of(self, key: str) -> str:
         return f"{self._path}.{key}" if self._path else key
 
-    def _typed(self, key: str, cls: type[T], expected: str) -> T:
+    def _typed[T](self, key: str, cls: type[T], expected: str) -> T:
         value: T = self._fields.get(key.lower(), cls())
         if type(value) is not cls:
             raise self.error(key, f"expected {expected}")

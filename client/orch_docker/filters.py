@@ -41,7 +41,7 @@ def filter_keys(*keys: str, **choices: Sequence[str]) -> dict[str, Sequence[str]
 def _unix_ms(text: str) -> int:
     try:
         return parse_time_ms(text, now_unix_ms())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidFilterError(f"invalid time {text!r}", "", "use a timestamp, or a duration such as 24h") from None
 
 

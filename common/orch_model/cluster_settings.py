@@ -28,7 +28,7 @@ def _is_certificate_bundle(pem: bytes) -> bool:
     """
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem.decode("ascii", "ignore"))
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         return False
     return b"PRIVATE KEY" not in pem
 

@@ -80,7 +80,7 @@ def timing_problems(cron: str, zone: str) -> Iterator[tuple[str, str]]:
         yield "cron", f"{cron!r} is not a valid cron expression ({reason}): {advice}"
     try:
         _zone(zone)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         yield "time_zone", f"{zone!r} is not a known time zone: write a name such as Europe/Berlin or UTC"
         return
     if zone and not reason and not any(due_times(ScheduleConfig(cron=cron, time_zone=zone), _LATER_MS)):

@@ -11,14 +11,12 @@ A name must never silently take the place of an ID, nor an ID prefix that of a n
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import SHORT_ID_LENGTH, container_id, container_key, slot_name, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
-
-_Item = TypeVar("_Item")
 
 
 class Names(NamedTuple):
@@ -34,9 +32,9 @@ def may_be_id(reference: str) -> bool:
     return reference.isalnum() and len(reference) >= SHORT_ID_LENGTH
 
 
-def best_matches(
-    reference: str, items: Iterable[_Item], names_of: Callable[[_Item], Names], *, shortest_prefix: int = 1
-) -> list[_Item]:
+def best_matches[Item](
+    reference: str, items: Iterable[Item], names_of: Callable[[Item], Names], *, shortest_prefix: int = 1
+) -> list[Item]:
     """Returns the items that best match a name, an ID or an ID prefix.
 
     More than one result means that the reference is ambiguous. An ID prefix must have at least `shortest_prefix`

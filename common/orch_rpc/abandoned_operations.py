@@ -44,7 +44,7 @@ class _Completion:
         self._batch = batch
         self._outcome = outcome
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield
 
     def cancelled(self) -> bool:

@@ -1,20 +1,19 @@
 """Splits items into batches that fit into one gRPC message."""
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogLine, LogLines
 
-_T = TypeVar("_T")
 _BATCH_LINES: Final = 500
 
 
-def by_size(
-    items: Iterable[_T], size_of: Callable[[_T], int], limit_bytes: int = defaults.BATCH_BYTES
-) -> Iterator[list[_T]]:
+def by_size[T](
+    items: Iterable[T], size_of: Callable[[T], int], limit_bytes: int = defaults.BATCH_BYTES
+) -> Iterator[list[T]]:
     """Yields the items in order, in batches of at most `limit_bytes`. A larger item is a batch of its own."""
-    batch: list[_T] = []
+    batch: list[T] = []
     total_bytes = 0
     for item in items:
         size_bytes = size_of(item)

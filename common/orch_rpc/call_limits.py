@@ -268,7 +268,7 @@ class CallLimits(Interceptor):
         usage.calls += 1
         try:
             yield usage
-        except (PermissionDenied, Unauthenticated):
+        except PermissionDenied, Unauthenticated:
             # Denied calls count towards the rate limit, because each one writes to the audit log.
             self._rate.charge((owner, call.path), time.monotonic())
             raise

@@ -497,7 +497,7 @@ def is_issued_by(certificate_pem: bytes, roots_pem: Sequence[bytes]) -> bool:
         for root in parse_all(text):
             try:
                 certificate.verify_directly_issued_by(root)
-            except (ValueError, TypeError, InvalidSignature):
+            except ValueError, TypeError, InvalidSignature:
                 continue
             return True
     return False

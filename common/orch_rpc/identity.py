@@ -220,7 +220,7 @@ class IdentityStore:
         try:
             stored = json.loads(self._link.with_name(_RETIRED).read_bytes())
             return [Identity(*map(str.encode, parts)) for parts in stored]
-        except (FileNotFoundError, ValueError, TypeError, InvalidArgument):
+        except FileNotFoundError, ValueError, TypeError, InvalidArgument:
             return []
 
     def _retire_for(self, successor: Identity) -> None:

@@ -8,14 +8,13 @@ retries would then run for ever.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from orch_support import loggers
 
-T = TypeVar("T")
 _log = loggers.get("asyncio")
 
 
@@ -64,37 +63,19 @@ class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
     If both happen at once, the group raises `CancelledError` instead of the errors.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._children: set[asyncio.Task[Any]] = set()
-
     async def __aenter__(self) -> Self:
         self._guard = CancellationGuard()
         return await super().__aenter__()
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
-        """Starts a coroutine as a task of this group. The options are those of `asyncio.create_task`."""
-        child = super().create_task(coro, **options)
-        self._children.add(child)
-        child.add_done_callback(self._children.discard)
-        return child
-
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        # A child that fails cancels the parent. Before Python 3.13, asyncio withdraws that request only if it came
-        # before its own __aexit__. If we waited there, the request would look like one from outside.
-        try:
-            while error is None and self._children:
-                await asyncio.wait(self._children)
-        except asyncio.CancelledError as cancellation:
-            kind, error = asyncio.CancelledError, cancellation
         with self._guard:
             try:
                 await super().__aexit__(kind, error, traceback)
             except ExceptionGroup:
-                # Since Python 3.13, asyncio repeats any cancellation, even one from before the group. Take it here,
-                # so that it does not interrupt the caller's clean-up. The guard raises it again if it is new.
+                # asyncio repeats any cancellation, even one from before the group. Take it here, so that it does not
+                # interrupt the caller's clean-up. The guard raises it again if it is new.
                 with suppress(asyncio.CancelledError):
                     await asyncio.sleep(0)
                 raise

@@ -99,6 +99,6 @@ def _from_helper(name: str, key: str) -> Credentials | None:
     try:
         response = json.loads(result.stdout[:_FILE_BYTES])
         username, secret = str(response["Username"]), str(response["Secret"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise DockerConfigError(f"the credential helper {program} returned invalid output; fix or remove it") from None
     return Credentials(identity_token=secret) if username == _TOKEN_USER else Credentials(username, secret)

@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _FIRST_REMINDER_S = 10
 _REMINDER_PERIOD_S = 30
 
@@ -32,7 +31,7 @@ async def wait_until(condition: Callable[[], object], changed: asyncio.Event) ->
         await changed.wait()
 
 
-async def run_unless(work: Coroutine[Any, Any, T], interruption: Coroutine[Any, Any, object]) -> T | None:
+async def run_unless[T](work: Coroutine[Any, Any, T], interruption: Coroutine[Any, Any, object]) -> T | None:
     """Runs two coroutines, and returns the result of `work` unless `interruption` finishes first.
 
     In that case, `work` is cancelled and the result is None.
@@ -49,11 +48,7 @@ async def run_unless(work: Coroutine[Any, Any, T], interruption: Coroutine[Any, 
 
 
 async def exits_within(process: asyncio.subprocess.Process, timeout_s: float) -> bool:
-    """Waits for a process to exit, and returns whether it did in time.
-
-    This also works in the clean-up of a cancelled task, where `asyncio.timeout` of Python 3.11.2 (Debian 12) raises
-    `CancelledError` and so skips the remaining steps.
-    """
+    """Waits for a process to exit, and returns whether it did in time."""
     return await run_unless(process.wait(), asyncio.sleep(timeout_s)) is not None
 
 

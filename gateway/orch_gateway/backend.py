@@ -80,7 +80,7 @@ class Backend:
         elif not upstreams.is_leaderless:
             try:
                 await self.client.cluster.get(timeout_s=_ELECTION_WAIT_S)
-            except (OutcomeUnknown, Unavailable):
+            except OutcomeUnknown, Unavailable:
                 upstreams.is_leaderless = True
         self._bypasses_manager = upstreams.is_leaderless
 

@@ -163,7 +163,7 @@ class ConnectionTable:
         loop = asyncio.get_running_loop()
         try:
             client, _ = self._listeners[listener].accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError as error:
             self._warn("accept.failed", why=str(error))

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Final, TypeVar
+from typing import Final
 
 from orch import OrchError
 from orch_docker.documents import Json
@@ -22,7 +22,6 @@ from orch_model.services.pods import pod_revision
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 
-_Rendered = TypeVar("_Rendered", Service, Task)
 _EQUAL_VERSIONS: Final = 8
 #: Once a client has asked for the tasks of more services than this, as Traefik does, all tasks are mirrored.
 _FOLLOWED_SERVICES: Final = 32
@@ -65,7 +64,9 @@ class MirroredState:
         """The nodes that are down."""
         return down_nodes(self.nodes.values())
 
-    def json_of(self, item: _Rendered, convert: Callable[[_Rendered, Mapping[str, Network]], Json]) -> str:
+    def json_of[Rendered: (Service, Task)](
+        self, item: Rendered, convert: Callable[[Rendered, Mapping[str, Network]], Json]
+    ) -> str:
         """Returns the JSON of a service or task, calling `convert` only once for each version of the object."""
         if item.id not in self.rendered:
             self.rendered[item.id] = json.dumps(convert(item, self.networks), separators=(",", ":"))

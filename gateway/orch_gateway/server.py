@@ -106,7 +106,7 @@ class GatewayServer:
     def _receive(self, channel: socket.socket) -> None:
         try:
             listener, listening = receive_listener(channel)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self._stop()
             return
         if listening is None:

@@ -11,9 +11,8 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-_T = TypeVar("_T")
 _CHUNK_BYTES: Final = 64 * 1024
 
 
@@ -70,7 +69,7 @@ class TlsStream:
         else:
             plain.shutdown(socket.SHUT_WR)
 
-    async def _receive(self, operation: Callable[[], _T]) -> _T:
+    async def _receive[T](self, operation: Callable[[], T]) -> T:
         while True:
             with contextlib.suppress(ssl.SSLWantReadError):
                 return operation()

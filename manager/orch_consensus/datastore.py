@@ -199,7 +199,7 @@ class DatastoreStatus:
     external: ExternalDatastoreStatus | None = None
 
     @classmethod
-    def before_start(cls, member_id: int = 0, role: Role = Role.STOPPED) -> "DatastoreStatus":
+    def before_start(cls, member_id: int = 0, role: Role = Role.STOPPED) -> DatastoreStatus:
         """Returns a placeholder status, with no members or log, for a datastore that has not read its state."""
         return cls(
             member_id=member_id,

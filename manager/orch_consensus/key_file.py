@@ -102,5 +102,5 @@ def _decrypt(text: str, path: Path, unlock_key: bytes | None) -> str:
         _, salt, ciphertext = text.split()
         cipher = _cipher(unlock_key, bytes.fromhex(salt))
         return cipher.decrypt(_NONCE, bytes.fromhex(ciphertext), _ENCRYPTED_TAG.encode()).decode()
-    except (ValueError, InvalidTag):
+    except ValueError, InvalidTag:
         raise StateLocked(path, "the unlock key is incorrect") from None

@@ -33,7 +33,7 @@ class Keyring:
     _keys: dict[bytes, bytes] = field(repr=False)
 
     @classmethod
-    def generate(cls) -> "Keyring":
+    def generate(cls) -> Keyring:
         """Returns a keyring with one random key."""
         key_id = secrets.token_bytes(KEY_ID_BYTES)
         return cls(key_id, {key_id: secrets.token_bytes(KEY_BYTES)})
@@ -43,18 +43,18 @@ class Keyring:
         """The IDs of all keys."""
         return frozenset(self._keys)
 
-    def with_new_key(self) -> "Keyring":
+    def with_new_key(self) -> Keyring:
         """Returns a copy with an additional random key as its current key."""
         key_id = secrets.token_bytes(KEY_ID_BYTES)
         return Keyring(key_id, {**self._keys, key_id: secrets.token_bytes(KEY_BYTES)})
 
-    def reduced_to(self, key_ids: frozenset[bytes]) -> "Keyring":
+    def reduced_to(self, key_ids: frozenset[bytes]) -> Keyring:
         """Returns a copy with only the current key and those in `key_ids`."""
         kept = {key_id: key for key_id, key in self._keys.items() if key_id in key_ids or key_id == self.current_id}
         return Keyring(self.current_id, kept)
 
     @classmethod
-    def parse(cls, text: str, source: Path) -> "Keyring":
+    def parse(cls, text: str, source: Path) -> Keyring:
         """Parses the text of a key file.
 
         Raises:

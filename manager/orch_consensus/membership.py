@@ -40,7 +40,7 @@ class Membership:
             return "its ID is not positive"
         return "it is already a member" if existing else None
 
-    def after(self, change: MembershipChange) -> "Membership":
+    def after(self, change: MembershipChange) -> Membership:
         """Returns the membership that results from applying a change to this membership.
 
         An invalid change is ignored, because raising an error would stop every member that applies the entry.

@@ -96,7 +96,7 @@ def read_member(directory: Path) -> EtcdMemberFile:
     try:
         fields = json.loads((directory / _MEMBER).read_bytes())
         return EtcdMemberFile(int(fields["raft_id"]), str(fields["state_id"]), int(fields["term"]))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         raise MemberFileCorrupt(directory / _MEMBER) from None
 
 

@@ -100,7 +100,7 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
         try:
             context.load_cert_chain(spec.cert_file, spec.key_file, password="")
             expiry_unix_ms = int(x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp() * 1000)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise mismatch from None
         # `load_cert_chain` read the files again, and a certificate renewal may have replaced one of them since our
         # first read.
@@ -162,7 +162,7 @@ class EtcdEndpoint:
         try:
             lines = self._get("/metrics").splitlines()
             quota = next((float(line[len(_QUOTA_METRIC) :]) for line in lines if line.startswith(_QUOTA_METRIC)), 0)
-        except (OSError, http.client.HTTPException, ValueError):
+        except OSError, http.client.HTTPException, ValueError:
             return 0
         return int(quota) if 0 < quota < 1 << 63 else 0
 

@@ -35,7 +35,7 @@ class Record:
         return b"".join(chunks)
 
     @classmethod
-    def from_bytes(cls, index: int, data: bytes) -> "Record":
+    def from_bytes(cls, index: int, data: bytes) -> Record:
         """Decodes the record whose first entry has this index."""
         term, previous_term = _RECORD.unpack_from(data)
         entries: list[Entry] = []
@@ -66,7 +66,7 @@ class SnapshotManifest:
         return json.dumps([meta.index, meta.term, members, removed, self.name, self.parts]).encode()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "SnapshotManifest":
+    def from_bytes(cls, data: bytes) -> SnapshotManifest:
         """Decodes a manifest."""
         index, term, members, removed, name, parts = json.loads(data)
         membership = Membership(tuple(map(_member, members)), frozenset(removed))

@@ -112,7 +112,7 @@ class SharedState:
                 last_index=last_index,
                 last_term=last_term,
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise damaged(keys.meta + b"*") from None
 
     # ---- elections -------------------------------------------------------------------------------
@@ -260,6 +260,6 @@ def describe(item: etcd.KeyValue) -> dict[str, str]:
         fields = json.loads(item.value)
         if fields["format"] == FORMAT:
             return {name: str(fields[name]) for name in ("id", "cluster")}
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise damaged(item.key) from None
     raise ExternalDatastoreError("the state in etcd was written by a newer version of orch", "install that version")

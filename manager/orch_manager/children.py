@@ -74,7 +74,7 @@ def prepare_child(timeout_ms: int, library: ModuleType) -> None:
     # Make Requests trust the host's CA certificates instead of its bundled ones.
     if authorities := ssl.get_default_verify_paths().cafile:
         os.environ.setdefault("REQUESTS_CA_BUNDLE", authorities)
-    # From Python 3.13 on, urllib3 refuses a CA without the key usage extension, although the host may trust it. The
+    # By default, urllib3 refuses a CA without the key usage extension, although the host may trust it. The
     # children's libraries offer no way to pass a TLS context, so this changes the flag that urllib3 would set.
     if urllib3_tls := sys.modules.get("urllib3.util.ssl_"):
         vars(urllib3_tls)["VERIFY_X509_STRICT"] = 0

@@ -9,9 +9,8 @@ import threading
 import time
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 #: The duration below which a job counts as fast. Such a job blocks the event loop no longer than dispatching it to the
 #: thread would.
 _FAST_JOB_S = 0.001
@@ -53,7 +52,7 @@ class LogWorker:
         self._pending += 1
         self._jobs.put((job, done))
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Runs a job in the thread and returns its result. Cancelling the caller does not cancel the job."""
         outcome: asyncio.Future[T] = self._loop.create_future()
 

@@ -38,7 +38,7 @@ def pss_bytes(pid: int) -> int:
     """Returns the proportional set size of a process, or 0 if it has exited."""
     try:
         text = Path(f"/proc/{pid}/smaps_rollup").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return sum(int(line.split()[1]) * 1024 for line in text.splitlines() if line.startswith("Pss:"))
 

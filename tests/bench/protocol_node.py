@@ -7,12 +7,12 @@ import math
 import time
 from collections import Counter
 from collections.abc import Sequence
+from compression import zstd
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 
 import grpc.aio
-import zstandard
 
 from orch_agent.assignments import Assignments
 from orch_agent.session.managers import ManagerQueue
@@ -62,7 +62,7 @@ class Observations:
 @lru_cache(maxsize=1000)
 def digest_in(frame: bytes) -> tuple[int, str]:
     """Returns a frame's topic and digest. All nodes get the same frames, and share a processor."""
-    batch = wire.EndpointBatch.FromString(zstandard.decompress(frame))
+    batch = wire.EndpointBatch.FromString(zstd.decompress(frame))
     return batch.topic, batch.digest
 
 
@@ -130,7 +130,7 @@ class Node:
         except TimeoutError:
             self.timing.attach_timed_out()
             why = "no answer to `open` in time"
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError:
             why = (await call.details())[-60:] if workers else ""
         except asyncio.CancelledError:
             if self.running is not asyncio.current_task():

@@ -86,7 +86,7 @@ def visitors(playground: Playground, host: str) -> Iterator[Counter[str]]:
             connection.sock = tls.wrap_socket(socket.create_connection((address, 443), 30), server_hostname=host)
             connection.request("GET", "/etc/hostname")  # The stand-in serves its root directory.
             return connection.getresponse().status == http.HTTPStatus.OK
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 from cryptography import x509
@@ -34,7 +34,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_support.cancellation import TaskGroup
 
-T = TypeVar("T")
 _TIMEOUT_S = 60
 _CLIENT_PORT, _PEER_PORT = 2400, 2500
 
@@ -324,7 +323,7 @@ class Proxy:
 
         self._run(call())
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_TIMEOUT_S)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

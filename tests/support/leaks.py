@@ -133,7 +133,7 @@ def _is_spare(pid: int, args: bytes) -> bool:
     try:
         status = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
         parent = Path(f"/proc/{status['PPid']}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return status["NSpid"].split()[1:] == ["1"] and b"orch_runtime" in parent
 
@@ -183,7 +183,7 @@ def _command_lines() -> Iterator[str]:
     for pid in all_pids():
         try:
             args = Path(f"/proc/{pid}/cmdline").read_bytes()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         if args and identify(pid) is not None and not _is_spare(pid, args):
             yield args.rstrip(b"\0").replace(b"\0", b" ").decode(errors="replace")

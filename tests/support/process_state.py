@@ -16,13 +16,10 @@ import sys
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from orch_kernel.process import CLONE_NEWNET, setns
 from support.paths import TESTS
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _THREAD = Path("/proc/thread-self")
 _STATUS_FIELDS = ("Umask", "Uid", "Gid", "Groups", "SigBlk", "CapEff", "CapBnd", "NoNewPrivs", "Seccomp")
 _SIGNALS = set(signal.Signals) - {signal.SIGALRM}  # which pytest-timeout uses
@@ -30,7 +27,7 @@ _SIGNALS = set(signal.Signals) - {signal.SIGALRM}  # which pytest-timeout uses
 _IGNORED_VARIABLES = ("PYTEST_", "GRPC_")
 
 
-def in_child(function: Callable[P, None]) -> Callable[P, None]:
+def in_child[**P](function: Callable[P, None]) -> Callable[P, None]:
     """Makes a test or another top-level function run in a new interpreter. Its arguments must be picklable."""
     module = ".".join(Path(inspect.getfile(function)).resolve().relative_to(TESTS).with_suffix("").parts)
 
@@ -45,7 +42,7 @@ def in_child(function: Callable[P, None]) -> Callable[P, None]:
     return call
 
 
-def in_network_namespace(path: Path | str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def in_network_namespace[**P, T](path: Path | str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Calls a function in a network namespace. Sockets that it creates stay in that namespace."""
 
     def inside() -> T:

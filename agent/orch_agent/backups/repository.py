@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Final, Self, TypeVar
+from typing import IO, Final, Self
 
 import msgspec
 
@@ -31,7 +31,6 @@ from orch_proto.node_pb2 import Progress
 from orch_support import loggers
 
 log = loggers.get("backups")
-_T = TypeVar("_T")
 _ID: Final = re.compile(r"[0-9a-f]{8,64}")
 _LISTING_BYTES_MAX: Final = 64 * defaults.MIB
 #: The one file in each backup of these repositories.
@@ -291,7 +290,7 @@ def _checked(backup_id: str) -> str:
     return backup_id
 
 
-def _parse(output: bytes, expected: type[_T]) -> _T:
+def _parse[T](output: bytes, expected: type[T]) -> T:
     try:
         return msgspec.json.decode(output, type=expected)
     except msgspec.DecodeError as error:

@@ -43,7 +43,7 @@ async def receive_archive(request: CopyIn, owner: Owner, client: ClientStream) -
             await _feed(helper, client)
         except TimeoutError as error:
             raise RelayFailed("CANCELLED", "the copy has stalled; the files received so far were kept") from error
-        except (BrokenPipeError, ConnectionResetError):  # The helper has stopped reading. Its result says why.
+        except BrokenPipeError, ConnectionResetError:  # The helper has stopped reading. Its result says why.
             await helper.wait_until_done()
 
 

@@ -9,12 +9,11 @@ import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from orch_agent.host.processes import wait_for_exit
 from orch_runtime import pipe_server
 
-_Result = TypeVar("_Result")
 #: The pipe server, a separate process that holds the pipes shared with containers. A container can keep such a pipe
 #: locked, which would block the agent, so the functions below do their I/O on these pipes through the server.
 PIPES = pipe_server.PipeServer()
@@ -32,9 +31,9 @@ async def stop_pipe_server() -> None:
         os.waitpid(pid, os.WNOHANG)  # noqa: ASYNC222 -- only reaps the process, which has exited
 
 
-async def _call(
-    call: Callable[[int, Any], _Result], descriptor: int, argument: int | bytes, closed: asyncio.Event
-) -> _Result:
+async def _call[Result](
+    call: Callable[[int, Any], Result], descriptor: int, argument: int | bytes, closed: asyncio.Event
+) -> Result:
     """Performs one `os.read` or `os.write` on a descriptor, through the pipe server if the server holds it.
 
     Raises:
@@ -56,7 +55,7 @@ async def _call(
     finally:
         if channel.fileno() >= 0:  # If the channel is closed, `close_descriptor` has already removed the reader.
             loop.remove_reader(channel)
-    result: _Result = pipe_server.response(channel)
+    result: Result = pipe_server.response(channel)
     return result
 
 

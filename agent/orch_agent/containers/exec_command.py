@@ -163,7 +163,7 @@ class Command(StreamForwarder):
         """Sends a signal to the command."""
         try:
             await self._supervisor.call(names.OP_EXEC_SIGNAL, {"exec": self._sequence, "signal": number})
-        except (LinkRefused, LinkLost):
+        except LinkRefused, LinkLost:
             return  # The command has already exited; its result reports that.
 
     async def _finish(self, response: asyncio.Future[dict[str, Any]]) -> None:

@@ -189,7 +189,7 @@ def _requiring_layer(root: ContainerRoot) -> Iterator[None]:
     """
     try:
         yield
-    except (FileNotFoundError, RelayFailed):
+    except FileNotFoundError, RelayFailed:
         _check_layer_exists(root)
         raise
     _check_layer_exists(root)

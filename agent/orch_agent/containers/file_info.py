@@ -77,7 +77,7 @@ def _compare(
     """
     try:
         descriptor = os.open(location, _DIRECTORY_FLAGS)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return
     try:
         here = f"/proc/self/fd/{descriptor}"

@@ -33,7 +33,7 @@ def read_processes(request: ListProcesses) -> Processes:
     for pid in sorted(request.pids):
         try:
             process, parent = _read_process(pid, boot_ms, names)
-        except (FileNotFoundError, ProcessLookupError, IndexError, ValueError):
+        except FileNotFoundError, ProcessLookupError, IndexError, ValueError:
             continue
         inner_pids[pid] = process.pid
         found.append((process, parent))

@@ -180,7 +180,7 @@ class ContainerRoots:
                 mount_points = _mount_targets(pid)
                 if await current_pid() != pid:  # The PID may have been reused before it was opened.
                     return False
-            except (LinkRefused, FileNotFoundError, ProcessLookupError):
+            except LinkRefused, FileNotFoundError, ProcessLookupError:
                 return False
             root.directory = directory
             root.namespace = namespace

@@ -149,5 +149,5 @@ class AddressTracker:
             saved = msgspec.json.decode(self._path.read_bytes(), type=dict[str, JoinAddress])
             known = [use for use in uses if use in saved]
             return {use: saved[use] for use in known if not ip_address(saved[use].address).is_unspecified}
-        except (FileNotFoundError, ValueError, msgspec.DecodeError):
+        except FileNotFoundError, ValueError, msgspec.DecodeError:
             return {}  # The file is rebuilt from the current addresses.

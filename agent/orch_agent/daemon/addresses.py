@@ -174,7 +174,7 @@ def _resolve(address: Address) -> list[Address]:
     """
     try:
         records = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     found = (replace(address, host=str(socket_address[0])) for *_, socket_address in records)
     return sorted((each for each in found if not each.is_loopback), key=lambda each: ":" in each.host)

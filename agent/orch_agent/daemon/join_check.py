@@ -139,5 +139,5 @@ async def _prepare(manager: Address, root: bytes, token: str) -> PrepareJoinResp
             with rpc_errors(f"join through {manager}"):
                 request = PrepareJoinRequest(token=token.strip())
                 return await CAStub(channel).PrepareJoin(request, timeout=defaults.RPC_TIMEOUT_MS / 1000)
-    except (Unimplemented, PermissionDenied, Unauthenticated):
+    except Unimplemented, PermissionDenied, Unauthenticated:
         return PrepareJoinResponse()

@@ -100,7 +100,7 @@ class ManagerFiles:
         try:
             fields = json.loads(os.read(descriptor, _PROBLEM_BYTES))
             return str(fields["reason"]), str(fields["advice"])
-        except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        except OSError, ValueError, KeyError, TypeError, RecursionError:
             return None
         finally:
             os.close(descriptor)

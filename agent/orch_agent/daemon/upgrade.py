@@ -93,7 +93,7 @@ def _network_version(root: Path) -> object:
 def _proxy_version(root: Path) -> object:
     try:
         return json.loads((root / PROXY_DIRECTORY / PROXY_VERSION_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -115,7 +115,7 @@ async def check_names(planned: Iterable[Lookup]) -> list[calls.NodeFinding]:
 async def _check_name(lookup: Lookup) -> calls.NodeFinding | None:
     try:
         response = await run_inside(lookup.namespace, lambda: probe_packets.resolve(limits.DNS_ADDRESS, lookup.name))
-    except (OSError, KernelError):
+    except OSError, KernelError:
         return None  # The task has exited and lost its namespace.
     if response is None:
         why = f"{limits.DNS_ADDRESS} does not respond"

@@ -6,14 +6,11 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from orch_kernel.process import CLONE_NEWNET, setns
 
-T = TypeVar("T")
 
-
-async def run_inside(namespace: Path, work: Callable[[], T]) -> T:
+async def run_inside[T](namespace: Path, work: Callable[[], T]) -> T:
     """Runs ``work`` in a new thread, inside the network namespace that is mounted at the given path.
 
     Sockets and threads that ``work`` creates inherit the namespace.

@@ -111,6 +111,6 @@ async def _check_dns(namespace: Path, own_name: str) -> types.TaskFinding.ValueT
     """
     try:
         response = await run_inside(namespace, lambda: probe_packets.resolve(DNS_ADDRESS, own_name))
-    except (OSError, KernelError):  # the task has exited
+    except OSError, KernelError:  # the task has exited
         return None
     return types.TASK_FINDING_NO_DNS if response is None else None

@@ -92,7 +92,7 @@ class Helper:
         """
         try:
             message = decode(await self._messages.readuntil(b"\n"), expected | Failure | Crashed)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             status = await self.exit_status()
             raise HelperDied(f"{self._name} {describe_exit(status)} without a result") from None
         except asyncio.LimitOverrunError:

@@ -77,5 +77,5 @@ def _zfs_cache_bytes(proc: Path) -> int:
         lines = (proc / "spl/kstat/zfs/arcstats").read_text(encoding="ascii").splitlines()
         values = {words[0]: words[-1] for words in map(str.split, lines) if words}
         return max(int(values["size"]) - int(values["c_min"]), 0)
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return 0

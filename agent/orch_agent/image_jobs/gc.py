@@ -304,7 +304,7 @@ class ImageGarbageCollector:
                 continue  # a task has started using it since it was selected
             try:
                 removal = self._images.remove(image.id, in_use=self._in_use(), force=True)
-            except (ImageNotFound, ImageInUse):
+            except ImageNotFound, ImageInUse:
                 continue
             freed += removal.freed_bytes
             if removal.deleted_id:

@@ -46,7 +46,7 @@ class EventHistory:
                 saved = io.BytesIO(self._path.read_bytes())
                 while (event := parse_length_prefixed(ObjectEvent, saved)) is not None:
                     self._events.append(event)
-        except (OSError, DecodeError, ValueError, OverflowError):
+        except OSError, DecodeError, ValueError, OverflowError:
             loggers.report_damage(self._path, "docker events --since lacks earlier events")
 
     def add(self, event: ObjectEvent) -> None:

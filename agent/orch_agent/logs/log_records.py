@@ -51,7 +51,7 @@ def parse_record(raw: bytes) -> LogEntry | None:
             return None
         seconds = int(datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp())
         line = record.log.encode("utf-8", "surrogateescape")
-    except (ValueError, msgspec.ValidationError):
+    except ValueError, msgspec.ValidationError:
         return None
     nanoseconds = int((match[2] or "0").ljust(9, "0"))
     return LogEntry(seconds * 1_000_000_000 + nanoseconds, record.stream, line)

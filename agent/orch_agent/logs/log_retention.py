@@ -8,12 +8,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter, itemgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from orch_agent.logs.log_origin import LogOrigin
 from orch_proto import defaults
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +100,7 @@ def _shrunk(budget: int, room: int, capacity: int) -> int:
     return min(budget, max(floor, room - capacity * defaults.LOG_FREE_PERCENT // 100))
 
 
-def _fitting(items: list[_T], budget: int, cost: Callable[[_T], int], origin: Callable[[_T], LogOrigin]) -> list[_T]:
+def _fitting[T](items: list[T], budget: int, cost: Callable[[T], int], origin: Callable[[T], LogOrigin]) -> list[T]:
     """Returns the items that remain after dropping enough of them to bring their total cost within the budget.
 
     Each step takes the team with the highest cost, and drops the earliest item of that team's most costly service.
@@ -110,7 +108,7 @@ def _fitting(items: list[_T], budget: int, cost: Callable[[_T], int], origin: Ca
     excess = sum(map(cost, items)) - budget
     if excess <= 0:
         return items
-    teams = defaultdict[str, dict[str, list[_T]]](dict)
+    teams = defaultdict[str, dict[str, list[T]]](dict)
     for item in items:
         teams[origin(item).owner].setdefault(origin(item).service_name, []).append(item)
     dropped = set()
@@ -122,10 +120,10 @@ def _fitting(items: list[_T], budget: int, cost: Callable[[_T], int], origin: Ca
     return [item for item in items if id(item) not in dropped]
 
 
-def _largest_first(queues: Iterable[Sequence[_T]], cost: Callable[[_T], int]) -> list[_T]:
+def _largest_first[T](queues: Iterable[Sequence[T]], cost: Callable[[T], int]) -> list[T]:
     """Merges queues into one list, always taking the next item from the queue whose remaining items cost the most."""
 
-    def with_remainder(queue: Sequence[_T]) -> Iterator[tuple[int, _T]]:
+    def with_remainder(queue: Sequence[T]) -> Iterator[tuple[int, T]]:
         remainder = sum(map(cost, queue))
         for item in queue:
             yield remainder, item

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -35,7 +35,6 @@ from orch_support.loggers import report_damage
 from orch_support.state_files import write_file
 from orch_support.waiting import until_tick_s
 
-_T = TypeVar("_T")
 _LOG_FILE: Final = "container.log"
 _LOG_FILES: Final = re.compile(re.escape(_LOG_FILE) + r"(?:\.(\d+))?")
 _ORIGIN_FILE: Final = "origin.json"
@@ -286,12 +285,12 @@ def _kept_files(key: str, kept: KeptLog, block_bytes: int) -> Iterator[KeptFile]
             yield KeptFile(key, kept.origin, file.written_unix_ms, size_bytes + 2 * block_bytes, inodes, kept.is_open)
 
 
-def _read(path: Path, form: type[_T], effect: str) -> _T | None:
+def _read[T](path: Path, form: type[T], effect: str) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=form)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         report_damage(path, effect)
         return None
 

@@ -25,7 +25,7 @@ class CpuMeter:
         """Returns the average number of cores that each task has used since the last call, or None without figures."""
         try:
             containers = await self._runtime.stats(list(task_ids)) if task_ids else []
-        except (LinkLost, LinkRefused):
+        except LinkLost, LinkRefused:
             # Either a container has just been removed, or the supervisor has a problem that `NodeHealth` reports.
             return None
         before = self._usage_ns

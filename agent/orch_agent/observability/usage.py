@@ -116,7 +116,7 @@ class UsageRecorder:
     async def _read_tasks(self) -> list[tuple[Task, Reading]]:
         try:
             containers = await self._runtime.stats()
-        except (LinkLost, LinkRefused):
+        except LinkLost, LinkRefused:
             return []  # `NodeHealth` reports the supervisor's failure.
         now = now_unix_ms()
         before = self._counters

@@ -158,6 +158,6 @@ class KeptContainers:
 def _read(path: Path) -> KeptContainer:
     try:
         return msgspec.json.decode(path.read_bytes(), type=KeptContainer)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         report_damage(path, "the container keeps its files, but does not protect its image and volumes until it starts")
         return KeptContainer(path.name)

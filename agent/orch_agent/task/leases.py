@@ -342,7 +342,7 @@ class NodeLeases:
     def _read_saved(self) -> dict[str, int]:
         try:
             saved = msgspec.json.decode(self._saved.read_bytes(), type=_Saved)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return {}
         return saved.until_ms if saved.boot_id == boot_id() else {}
 

@@ -55,7 +55,7 @@ class TaskRecords:
             self.policy = AssignedPolicy.FromString(self._policy_file.read_bytes())
         except FileNotFoundError:
             pass
-        except (OSError, DecodeError):
+        except OSError, DecodeError:
             report_damage(self._policy_file, "teams have no privileges until a leader sends their permissions")
 
     def set_policy(self, policy: AssignedPolicy) -> None:

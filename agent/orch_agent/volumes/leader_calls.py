@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -18,8 +18,6 @@ from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeNotFound
 from orch_images.errors import ImageError
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
-
-_T = TypeVar("_T")
 
 
 class CallerFrames:
@@ -83,9 +81,9 @@ async def answering(client: ClientStream, result: calls.RelayResult) -> AsyncIte
         frames.listening.cancel()
 
 
-async def run_with_progress(
-    work: Coroutine[Any, Any, _T], progress: calls.Progress, client: ClientStream, frames: CallerFrames
-) -> _T:
+async def run_with_progress[T](
+    work: Coroutine[Any, Any, T], progress: calls.Progress, client: ClientStream, frames: CallerFrames
+) -> T:
     """Runs `work` and returns its result, meanwhile sending the caller the `progress` that `work` keeps updating.
 
     Raises:

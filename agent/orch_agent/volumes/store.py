@@ -206,7 +206,7 @@ class VolumeStore:
         """Returns the generation below which this node's copy of a volume is stale, or 0 if it is not marked stale."""
         try:
             return int((self._directory(name) / _STALE).read_bytes())
-        except (OSError, ValueError, InvalidVolumeName):
+        except OSError, ValueError, InvalidVolumeName:
             return 0
 
     def is_kept(self, name: str) -> bool:

@@ -239,7 +239,7 @@ def _encode_acl(entry: TarEntry, text: str) -> bytes:
         rules = sorted(_parse_acl_rule(line) for line in text.replace(",", "\n").splitlines())
         body = b"".join(struct.pack("<HHI", tag, bits, owner) for tag, owner, bits in rules)
         return struct.pack("<I", _ACL_VERSION) + body
-    except (ValueError, KeyError, struct.error):
+    except ValueError, KeyError, struct.error:
         why = f"cannot unpack {entry.name[:200]!r}: its ACL has names instead of IDs, or is malformed"
         raise ArchiveRefused(why, "create the archive with tar --xattrs and without --acls") from None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -17,7 +17,6 @@ from orch_rpc.batching import by_size
 from orch_support.clock import now_unix_ms
 from orch_support.waiting import wait_for_event, wait_until
 
-_T = TypeVar("_T")
 #: While at least `BURST_TASKS` tasks are starting, batches are sent at most once per `_BURST_INTERVAL_S`.
 BURST_TASKS: Final = 8
 _BURST_INTERVAL_S: Final = 0.25
@@ -151,7 +150,7 @@ class StatusReporter:
         return self._queued[task_id].ByteSize() if task_id in self._queued else 0
 
 
-def _first_batch(items: Iterable[_T], size_of: Callable[[_T], int]) -> list[_T]:
+def _first_batch[T](items: Iterable[T], size_of: Callable[[T], int]) -> list[T]:
     return next(by_size(islice(items, defaults.STATUS_BATCH_ITEMS), size_of), [])
 
 

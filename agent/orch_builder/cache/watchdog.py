@@ -3,14 +3,12 @@
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import TypeVar
 
 from orch_images.registry.download import PullStopped
 from orch_images.registry.errors import RegistryUnreachable
 from orch_images.registry.meter import Transfer
 from orch_proto import defaults
 
-T = TypeVar("T")
 _POLL_S = 0.1
 
 
@@ -31,7 +29,7 @@ class Watchdog:
         self._bytes = 0
         self._last_done_bytes = 0
 
-    def run(self, transfer: Callable[[], T]) -> T:
+    def run[T](self, transfer: Callable[[], T]) -> T:
         """Calls `transfer` in a thread, and returns its result or raises its error.
 
         Raises:

@@ -69,5 +69,5 @@ def _call(socket_path: Path | None, request: Callback, wait_s: float = _WAIT_S) 
             agent = AgentChannel(connection)
             agent.send(request)
             return agent.receive(Answer) or Answer()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Answer()

@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -26,7 +25,6 @@ from orch_network.client import NetworkClient
 from orch_network.errors import NetworkError
 from orch_network.protocol import Network, Task, TaskAddress
 
-_Result = TypeVar("_Result")
 #: The subnet of a build's network, from the benchmarking range (RFC 2544). All builds can use the same subnet, because
 #: each network's router uses NAT.
 _SUBNET = "198.19.255.248/29"
@@ -92,7 +90,7 @@ class RoutedBuildNetwork:
         retained = (line for line in lines if line.startswith(("search", "domain", "options")))
         return "\n".join((f"nameserver {limits.DNS_ADDRESS}", *retained, ""))
 
-    def call(self, function: Callable[[], _Result]) -> _Result:
+    def call[Result](self, function: Callable[[], Result]) -> Result:
         """Calls a function in a new thread inside the network namespace. Child processes inherit the namespace."""
         pool = ThreadPoolExecutor(1, thread_name_prefix="build-network")
         try:

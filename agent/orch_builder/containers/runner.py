@@ -3,11 +3,9 @@
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from orch_images.errors import NotPermitted
-
-_Result = TypeVar("_Result")
 
 
 class Output(Protocol):
@@ -50,7 +48,7 @@ class BuildNetwork(Protocol):
         """Returns the contents of /etc/resolv.conf for this network."""
         ...
 
-    def call(self, function: Callable[[], _Result]) -> _Result:
+    def call[Result](self, function: Callable[[], Result]) -> Result:
         """Calls a function inside the network namespace."""
         ...
 
@@ -90,7 +88,7 @@ class RunSettings:
             )
         return self.own_network if mode == "default" else None
 
-    def download(self, fetch: Callable[[], _Result]) -> _Result:
+    def download[Result](self, fetch: Callable[[], Result]) -> Result:
         """Calls `fetch` in the network that the build uses for downloads, and returns its result.
 
         That is the host's network in the mode `host`, and otherwise the build's own. As in Docker, the mode `none`

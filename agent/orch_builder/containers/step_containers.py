@@ -36,7 +36,7 @@ def _started_at(pid: int) -> str:
     """Returns a process's start time in clock ticks (proc(5)), or "" if it has exited. This detects PID reuse."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
     state, start_ticks = fields[0], fields[19]
     return "" if state in _EXITED_STATES else start_ticks

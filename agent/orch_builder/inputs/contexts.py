@@ -126,7 +126,7 @@ class BuildContextStore:
         return cls(images / "build-contexts")
 
     @contextlib.contextmanager
-    def opened(self, key: str) -> Iterator["ReceivedContext"]:
+    def opened(self, key: str) -> Iterator[ReceivedContext]:
         """Locks the cached build context with this key, creating it if necessary, and yields it.
 
         If the key is empty or another build holds the lock, yields a temporary context that is deleted afterwards.
@@ -278,7 +278,7 @@ class ReceivedContext:
         try:
             # msgspec's own codec refuses the surrogates in a path that is not UTF-8.
             index = msgspec.convert(json.loads((self.directory / _INDEX).read_bytes()), _Index)
-        except (FileNotFoundError, ValueError, msgspec.ValidationError):
+        except FileNotFoundError, ValueError, msgspec.ValidationError:
             return None
         return index if index.boot == outside(boot_id) else None
 
@@ -376,5 +376,5 @@ def _size(directory: Path) -> int | None:
     """Returns the size of a context in bytes, or None if its upload never finished."""
     try:
         return int((directory / _SIZE).read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None

@@ -96,5 +96,5 @@ def fetch(url: str, directory: Path, *, checksum: str) -> Path:
 def _seconds(modified: str) -> int:
     try:
         return max(0, int(email.utils.parsedate_to_datetime(modified).timestamp()))
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return 0

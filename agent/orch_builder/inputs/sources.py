@@ -60,7 +60,7 @@ class SourceTree:
         self._digests = digests or {}
         self._excluded = excluded
 
-    def excluding(self, patterns: Sequence[str]) -> "SourceTree":
+    def excluding(self, patterns: Sequence[str]) -> SourceTree:
         """Returns a view of the tree with `--exclude` patterns applied.
 
         Raises:

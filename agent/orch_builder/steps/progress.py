@@ -9,7 +9,7 @@ from orch_model.builds.events import BuildEvent, BuildEventKind, Progress
 class StepProgress:
     """The progress reporter of one running step."""
 
-    def __init__(self, log: "StepLog", number: int) -> None:
+    def __init__(self, log: StepLog, number: int) -> None:
         """Starts timing step `number` of `log`."""
         self._log = log
         self._number = number

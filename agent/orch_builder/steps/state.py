@@ -43,11 +43,11 @@ class StageState:
         """The variables visible to instructions: the environment, overridden by arguments declared later."""
         return {**self.environment, **self.args}
 
-    def with_history(self, text: str) -> "StageState":
+    def with_history(self, text: str) -> StageState:
         """Returns the state with a history entry for an instruction that changed no files."""
         return replace(self, history=(*self.history, _entry(text, self.created, empty_layer=True)))
 
-    def with_step(self, step: CachedStep, text: str, key: str) -> "StageState":
+    def with_step(self, step: CachedStep, text: str, key: str) -> StageState:
         """Returns the state with a step's layer, if any, and a history entry that records its cache key."""
         history = (*self.history, _entry(text, step.created, empty_layer=not step.diff_id, key=key))
         if not step.diff_id:

@@ -97,7 +97,7 @@ class LayerCatalog:
             layer = Layer(**json.loads(path.read_bytes()))
         except FileNotFoundError:
             return None
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             report_damage(path, "images with this layer count as missing until they are pulled, loaded or built again")
             return None
         if layer.chain_id != chain_id:
@@ -113,7 +113,7 @@ class LayerCatalog:
                     break
                 try:
                     found.append(str(json.loads((Path(entry.path) / DESCRIPTION_FILE).read_bytes())["chain_id"]))
-                except (OSError, ValueError, TypeError, KeyError):
+                except OSError, ValueError, TypeError, KeyError:
                     continue
         return found
 

@@ -98,7 +98,7 @@ def tree_bytes(directory: Path) -> int:
 
 def walk(
     name: str, parent_fd: int | None = None, depth: int = 0, *, device: int | None = None
-) -> Generator[os.stat_result, None, None]:
+) -> Generator[os.stat_result]:
     """Yields the `lstat` result of everything below the directory `name`, without following symlinks.
 
     With `device`, entries on other file systems are skipped.

@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 from urllib.parse import urlencode, urljoin
 
 import urllib3
@@ -30,7 +30,6 @@ from orch_images.registry.session import RegistrySession
 from orch_images.registry.settings import RegistryEndpoint, Settings
 from orch_images.registry.transport import is_same_origin
 
-T = TypeVar("T")
 #: The specification requires 201, but some registries confirm an upload with one of the other codes.
 _HTTP_STORED = (200, 201, 202, 204)
 
@@ -210,7 +209,7 @@ class RegistryClient:
 
     # ---- endpoints ---------------------------------------------------------------------------------
 
-    def _with_retries(
+    def _with_retries[T](
         self, attempt: Callable[[RegistryEndpoint], T], endpoints: Collection[RegistryEndpoint] = ()
     ) -> T:
         """Calls `attempt` with each mirror or registry endpoint in turn, and returns the first successful result.
@@ -224,7 +223,7 @@ class RegistryClient:
                 if not self._backoff.wait(busy):
                     raise
 
-    def _try_endpoints(self, attempt: Callable[[RegistryEndpoint], T], endpoints: Collection[RegistryEndpoint]) -> T:
+    def _try_endpoints[T](self, attempt: Callable[[RegistryEndpoint], T], endpoints: Collection[RegistryEndpoint]) -> T:
         failures: list[str] = []
         refused: RegistryError | None = None
         for endpoint in endpoints:

@@ -82,6 +82,6 @@ def _error_detail(response: urllib3.BaseHTTPResponse) -> str:
     try:
         document: Any = json.loads(b"".join(iter_body(response, _ERROR_BYTES)))
         message = str(document["errors"][0]["message"])[:200]
-    except (ValueError, LookupError, TypeError, RecursionError, urllib3.exceptions.HTTPError, OSError):
+    except ValueError, LookupError, TypeError, RecursionError, urllib3.exceptions.HTTPError, OSError:
         return ""
     return f" ({' '.join(message.split())})" if message.isprintable() else ""

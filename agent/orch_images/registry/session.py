@@ -155,7 +155,7 @@ class RegistrySession:
                 raise response_error(response, self._name, pushes=self._pushes, has_credentials=credentials is not None)
             document = json.loads(read_body(response, _TOKEN_BYTES, "a token"))
             token = document.get("token") or document.get("access_token")
-        except (ValueError, AttributeError, RecursionError):
+        except ValueError, AttributeError, RecursionError:
             token = None
         finally:
             release_response(response)

@@ -55,7 +55,7 @@ class RegistryEndpoint:
         """The URL of the registry or mirror that a user or administrator chose, even after a referral elsewhere."""
         return self.referrer or self.url
 
-    def referring_to(self, url: str) -> "RegistryEndpoint":
+    def referring_to(self, url: str) -> RegistryEndpoint:
         """Returns a copy of this endpoint for a token server or another registry to which it refers the client.
 
         The copy keeps the settings, and records the original URL as its `referrer`.

@@ -156,9 +156,9 @@ class RegistryTransport:
             path = f"{base}{self._name.repository}/manifests/{self._name.digest or self._name.tag or DEFAULT_TAG}"
             with closing(_open(pool, "GET", path, {"Host": host, "Accept": manifests.ACCEPT})) as response:
                 manifests.read(read_body(response, limit_bytes, path), response.headers.get("Content-Type", ""))
-        except (exceptions.TimeoutError, exceptions.SSLError):
+        except exceptions.TimeoutError, exceptions.SSLError:
             raise  # These errors are safe to report, because their messages contain nothing that the server sent.
-        except (exceptions.HTTPError, TooSlow, ImageError):
+        except exceptions.HTTPError, TooSlow, ImageError:
             return False
         return True
 
@@ -216,7 +216,7 @@ class RegistryTransport:
 def _tls_context(ca_file: str = "") -> ssl.SSLContext:
     """Returns a context that trusts the certificate authorities in a file, or else the host's."""
     context = ssl.create_default_context(cafile=ca_file or None)
-    # Python 3.13 would refuse a CA without the key usage extension. `openssl req -x509` makes those, and Docker and
+    # Python would refuse a CA without the key usage extension. `openssl req -x509` makes those, and Docker and
     # curl accept them.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context

@@ -8,9 +8,9 @@ import lzma
 import re
 import zlib
 from collections.abc import Callable
+from compression import zstd
+from functools import partial
 from typing import Any, Protocol
-
-import zstandard
 
 from orch_images.digests import CHUNK_BYTES, ByteSource
 from orch_images.errors import ArchiveRefused, LimitExceeded
@@ -22,6 +22,7 @@ _XZ = b"\xfd7zXZ\x00"
 _BZIP2 = re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)")
 #: A data frame or a skippable frame (RFC 8878, section 3.1).
 _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+_ZSTD_OPTIONS: dict[int, int] = {zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_BYTES.bit_length() - 1}
 _MAGIC_BYTES = 10
 #: A faster gzip, from the optional `fast` extra.
 _igzip: Any = importlib.import_module("isal.igzip") if importlib.util.find_spec("isal") else None
@@ -30,7 +31,7 @@ _FAILURES: tuple[type[BaseException], ...] = (
     gzip.BadGzipFile,
     lzma.LZMAError,
     zlib.error,
-    zstandard.ZstdError,
+    zstd.ZstdError,
 )
 if _igzip is not None:
     _FAILURES += (_igzip.isal_zlib.error,)
@@ -76,7 +77,7 @@ class _DecoderReader:
 class _Guarded:
     """Wraps a decompressor to reject compression bombs, and to convert its errors to `ArchiveRefused`."""
 
-    def __init__(self, source: ByteSource, kind: str, compressed: "_Prefixed") -> None:
+    def __init__(self, source: ByteSource, kind: str, compressed: _Prefixed) -> None:
         self._compressed = compressed
         self._output_bytes = 0
         self._source = source
@@ -151,13 +152,11 @@ def open_decompressed(source: ByteSource) -> tuple[str, ByteSource]:
         opener = gzip.GzipFile if _igzip is None else _igzip.IGzipFile
         return "gzip", _Guarded(opener(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
     if magic.startswith(_XZ):
-        make_xz = lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES)  # noqa: E731
+        make_xz = partial(lzma.LZMADecompressor, lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES)
         return "xz", _Guarded(_DecoderReader(whole, make_xz), "xz", whole)
     if _BZIP2.match(magic):
         return "bzip2", _Guarded(_DecoderReader(whole, bz2.BZ2Decompressor), "bzip2", whole)
     if _ZSTD.match(magic):
-        reader = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES).stream_reader(
-            whole, read_across_frames=True
-        )
-        return "zstd", _Guarded(reader, "zstd", whole)
+        make_zstd = partial(zstd.ZstdDecompressor, options=_ZSTD_OPTIONS)
+        return "zstd", _Guarded(_DecoderReader(whole, make_zstd), "zstd", whole)
     return "none", whole

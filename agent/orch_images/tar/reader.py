@@ -485,7 +485,7 @@ def _mtime_ns(header: bytes, pax: Mapping[str, bytes], *, exact: bool) -> int:
     raw = pax.get("mtime")
     try:
         seconds = Decimal(raw.decode("ascii")) if raw else Decimal(_number(header[_MTIME], "mtime"))
-    except (InvalidOperation, UnicodeDecodeError):
+    except InvalidOperation, UnicodeDecodeError:
         raise _malformed("a pax record's mtime is not a number") from None
     if not seconds.is_finite() or seconds.copy_abs() >= 2**63:
         raise _malformed("an entry's time is out of range")

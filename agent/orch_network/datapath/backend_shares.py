@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from orch_network.limits import SLOTS
 
-B = TypeVar("B", bound=str | bytes)
 
-
-def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLOTS) -> tuple[B | None, ...]:
+def assign[B: str | bytes](
+    previous: Sequence[B | None], backends: Sequence[B], slots: int = SLOTS
+) -> tuple[B | None, ...]:
     """Distributes the slots of a load balancer evenly among backends, and returns the backend for each slot.
 
     Each of n backends gets ``slots // n`` slots or one more. A slot moves to another backend only if that rule requires
@@ -47,7 +46,9 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
     return tuple(owners)
 
 
-def transfer(previous: Sequence[B | None], removed: Sequence[B], new: Sequence[B]) -> tuple[B | None, ...]:
+def transfer[B: str | bytes](
+    previous: Sequence[B | None], removed: Sequence[B], new: Sequence[B]
+) -> tuple[B | None, ...]:
     """Reassigns all load balancer slots of ``removed[i]`` to ``new[i]``, and returns the backend for each slot.
 
     Replacing backends one for one like this keeps the slots evenly distributed.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, islice
-from typing import TypeVar
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet, family_of, format_address
@@ -27,7 +26,6 @@ _MESH_RULE = 101
 Repairs = list[tuple[str, str]]
 #: The number of table entries that `Routing.check_tables` handles in one step, which takes a few milliseconds.
 _ENTRIES_PER_STEP = 256
-_T = TypeVar("_T")
 
 
 class Routing:
@@ -209,7 +207,7 @@ class Routing:
         return repairs + [("stale-neighbour", f"neighbour {format_address(each.address)} was stale") for each in stale]
 
 
-def _are_equal(current: Iterable[_T | None], desired: Iterable[_T]) -> Generator[None, None, bool]:
+def _are_equal[T](current: Iterable[T | None], desired: Iterable[T]) -> Generator[None, None, bool]:
     """Returns whether the current and the desired entries of a table are the same, and yields between small steps.
 
     Entries are compared by hash. None in ``current`` represents an entry that orch did not create, and is ignored.

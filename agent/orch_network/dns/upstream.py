@@ -186,7 +186,7 @@ class _Exchange:
                 self._socket.connect((server, self._port))
                 self._socket.send(self._data)
                 self._loop.watch(self._socket.fileno(), self._on_udp)
-        except (OSError, KernelError):
+        except OSError, KernelError:
             self.start()
 
     def preempt(self) -> None:

@@ -21,12 +21,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from orch_network.addresses import IPV4, IPV6, parse_address
 from orch_network.protocol import Endpoint, Service, difference
 
-_T = TypeVar("_T")
 #: A lookup is limited to one scope of services. A scope is the ID of a stack, `_MEMBERS` for all services that are not
 #: guests, or `_GUESTS`.
 _MEMBERS: Final = ""
@@ -300,7 +299,7 @@ class Zone:
         return tuple(name + self._suffix for name in names.values())
 
 
-def _discard(table: dict[str | bytes, list[_T]], key: str | bytes, item: _T) -> None:
+def _discard[T](table: dict[str | bytes, list[T]], key: str | bytes, item: T) -> None:
     table[key].remove(item)
     if not table[key]:
         del table[key]

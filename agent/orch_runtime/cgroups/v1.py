@@ -232,7 +232,7 @@ class CgroupV1(CgroupBackend):
                 write_file(f"{directory}/cgroup.event_control", f"{event} {control}")
             finally:
                 os.close(control)
-        except (OSError, KernelError):
+        except OSError, KernelError:
             if event >= 0:
                 os.close(event)
             return -1

@@ -157,7 +157,7 @@ def set_rlimits(rlimits: list[list[int]], warnings: list[str]) -> None:
     for number, soft, hard in rlimits:
         try:
             resource.setrlimit(number, (soft, hard))
-        except (PermissionError, ValueError):
+        except PermissionError, ValueError:
             ceiling = resource.getrlimit(number)[1]
             clamped = ceiling if soft < 0 or soft > ceiling else soft
             resource.setrlimit(number, (clamped, ceiling))

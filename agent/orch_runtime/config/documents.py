@@ -7,7 +7,7 @@ ignored if its value is empty, even where a struct forbids unknown keys.
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec.inspect import CollectionType, StructType, Type, UnionType, type_info
@@ -16,11 +16,10 @@ from orch_runtime.errors import InvalidConfig
 
 #: A string without NUL.
 Text = Annotated[str, msgspec.Meta(pattern=r"^[^\x00]*$")]
-_Struct = TypeVar("_Struct", bound=msgspec.Struct)
 _type_info = cache(type_info)
 
 
-def read_document(document: object, struct: type[_Struct], where: str) -> _Struct:
+def read_document[Struct: msgspec.Struct](document: object, struct: type[Struct], where: str) -> Struct:
     """Validates a parsed JSON or YAML document, and converts it into an instance of `struct`.
 
     Raises InvalidConfig, which names the document (`where`) and the invalid field.

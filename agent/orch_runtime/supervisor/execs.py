@@ -169,7 +169,7 @@ class Execs:
         """Returns whether a container's PID limit leaves no room for two more processes: a command and its reaper."""
         try:
             usage = self._supervisor.cgroups.stats(container.cgroup)
-        except (OSError, KernelError):
+        except OSError, KernelError:
             return False
         return 0 < usage.get("pids_limit", 0) < usage.get("pids_current", 0) + 2
 

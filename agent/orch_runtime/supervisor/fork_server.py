@@ -92,7 +92,7 @@ class ForkServer:
             _send(self._channel, (flags, list(present)), list(present.values()))
         try:
             (pid, failure), pidfds = _receive(self._channel)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self._restart_supervisor("it did not respond")
         if failure:
             raise KernelError(*failure)

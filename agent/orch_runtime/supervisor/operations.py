@@ -309,7 +309,7 @@ class Operations:
         for container in alive:
             try:
                 supervisor.delete(container, lambda gone=container.id: on_deleted(gone), force=True)  # type: ignore[misc]
-            except (RuntimeFailure, KernelError):
+            except RuntimeFailure, KernelError:
                 on_deleted(container.id)
 
     def _finish_shutdown(self, request: Request, attempt: int) -> None:

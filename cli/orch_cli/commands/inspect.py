@@ -97,7 +97,7 @@ class ObjectInspector:
         for kind in kinds:
             try:
                 found = await self.describe(kind, reference)
-            except (NotFound, PermissionDenied):
+            except NotFound, PermissionDenied:
                 continue
             except InvalidArgument as error:
                 if kind != "image":  # Not every name is a valid image reference.

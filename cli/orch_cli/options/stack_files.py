@@ -7,12 +7,10 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import orch
 from orch_cli.errors import CliError, UsageError, note, warn
-
-T = TypeVar("T")
 
 
 def add_file_options(parser: argparse.ArgumentParser) -> None:
@@ -53,7 +51,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
+def read_files[T](arguments: argparse.Namespace, load: Callable[..., T]) -> T:
     """Loads the stack files that the command line names without a cluster, and returns the result of `load`.
 
     `load` takes the arguments of `orch.load_stack`.
@@ -72,7 +70,7 @@ async def load_files(arguments: argparse.Namespace, cluster: orch.Client) -> orc
         return await _call(cluster.stacks.load, arguments)
 
 
-def _call(load: Callable[..., T], arguments: argparse.Namespace) -> T:
+def _call[T](load: Callable[..., T], arguments: argparse.Namespace) -> T:
     paths = [path for item in arguments.compose_file for path in item.split(",") if path]
     stack = arguments.stack
     words = list(arguments.words)

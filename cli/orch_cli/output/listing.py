@@ -6,18 +6,16 @@ import argparse
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Generic, TextIO, TypeVar
+from typing import TextIO
 
 from orch_cli.options.filters import add_filter_option
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.template import Template
 from orch_docker.filters import FilterKeys
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Column(Generic[T]):
+class Column[T]:
     """A column in the output of a list command: its header, and how to get its text from an item."""
 
     #: Its name in templates and JSON.
@@ -29,7 +27,7 @@ class Column(Generic[T]):
 
 
 @dataclass(frozen=True)
-class Listing(Generic[T]):
+class Listing[T]:
     """The definition of a list command's output: its default columns, optional columns and ``-q`` field."""
 
     #: The columns of the default table.
@@ -92,7 +90,7 @@ def add_list_options(
         add_filter_option(parser, filters)
 
 
-def print_listing(
+def print_listing[T](
     listing: Listing[T], rows: Sequence[Mapping[str, str]], arguments: argparse.Namespace, stream: TextIO | None = None
 ) -> None:
     """Prints the rows of a list command as a table, JSON lines or a template, according to ``--format``.

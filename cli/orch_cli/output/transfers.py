@@ -153,7 +153,7 @@ def transfer_display(*, quiet: bool = False, logs: bool = True) -> Iterator[Call
     display = TransferDisplay(sys.stderr, quiet=quiet, logs=logs)
     try:
         yield display.show
-    except (asyncio.CancelledError, KeyboardInterrupt):
+    except asyncio.CancelledError, KeyboardInterrupt:
         display.finish()
         if display.operation_id:
             note("The operation continues in the background.")

@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import orch
 from orch_cli.connection import print_notice
@@ -37,7 +37,6 @@ from orch_support.clock import now_unix_ms
 from orch_support.playgrounds import forwards_routes, playground_name
 from orch_support.units import parse_duration_ms
 
-T = TypeVar("T")
 EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
     orch.Outcome.CONVERGED: EXIT_OK,
     orch.Outcome.FAILED: EXIT_ERROR,
@@ -148,7 +147,7 @@ class Waiter:
         finally:
             self._display = None
 
-    async def _unless_interrupted(self, wait: Coroutine[None, None, T]) -> T | None:
+    async def _unless_interrupted[T](self, wait: Coroutine[None, None, T]) -> T | None:
         waiting = asyncio.create_task(wait)
         try:
             with handling_signals(lambda _: waiting.cancel(), signal.SIGINT):

@@ -7,7 +7,6 @@ import os
 import threading
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
-from typing import TypeVar
 
 from orch._builds.inputs import local_inputs
 from orch._builds.listing import Entry, list_directory, read_bytes, read_ignore_rules
@@ -20,7 +19,6 @@ from orch_model.images.registries import registry_of
 from orch_proto.node_pb2 import RegistryLogin
 from orch_rpc.errors import InvalidArgument
 
-_T = TypeVar("_T")
 #: Windows lacks O_NOFOLLOW, and only Windows has O_BINARY.
 _READ_FLAGS = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _BATCH_CHUNKS = 1024
@@ -58,7 +56,7 @@ def require_secrets(build: Build) -> None:
         raise InvalidArgument(f"cannot build {build.image}", "\n".join(build.secret_problems))
 
 
-async def _in_thread(work: Callable[[threading.Event], _T]) -> _T:
+async def _in_thread[T](work: Callable[[threading.Event], T]) -> T:
     """Runs a blocking function in a thread, and returns its result.
 
     If the caller is cancelled, the event that was passed to `work` is set, and the cancellation waits until `work` has
@@ -184,7 +182,7 @@ def _cache_owner() -> str:
             return stream.read(64)
     except FileNotFoundError:
         return _create_cache_owner(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

@@ -99,7 +99,7 @@ class UsedPaths:
             return [pattern]
         try:
             return list(filter(component_regex(pattern).match, os.listdir(f"{self._directory}/{path}")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return []  # the listing reports unreadable directories, and the node reports invalid patterns
 
     def _resolve(self, path: str, name: str) -> str:

@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterable, Callable
 from contextlib import aclosing
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import grpc.aio
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 _CONNECT_TIMEOUT_S: Final = 5.0
 
-T = TypeVar("T")
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 
@@ -138,7 +137,7 @@ class _CallDefaults:
                 call.cancel()
 
 
-def closing_call(call: AsyncIterable[T]) -> aclosing[AsyncGenerator[T]]:
+def closing_call[T](call: AsyncIterable[T]) -> aclosing[AsyncGenerator[T]]:
     """Returns a context manager that cancels a streaming call on exit.
 
     This is `aclosing` with a cast, because the type annotations of the stubs lack ``aclose``.

@@ -322,7 +322,7 @@ class FailoverChannel:
     def stream_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
         """Returns a callable for a bidirectional streaming method. A watchdog cancels the call if the manager hangs."""
 
-        async def invoke(requests: AsyncIterator[Any], **options: Any) -> AsyncGenerator[Any, None]:
+        async def invoke(requests: AsyncIterator[Any], **options: Any) -> AsyncGenerator[Any]:
             if self._failed:
                 await self.select()
             manager = self._current
@@ -347,7 +347,7 @@ class FailoverChannel:
 
         return invoke
 
-    async def _responses(self, manager: str, call: Any, watchdog: _Watchdog) -> AsyncGenerator[Any, None]:
+    async def _responses(self, manager: str, call: Any, watchdog: _Watchdog) -> AsyncGenerator[Any]:
         with self._noting_failure(manager), watchdog.guarding(call):
             async for response in call:
                 watchdog.messages += 1

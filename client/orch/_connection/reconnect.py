@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from orch._connection.connection import Connection
 from orch._connection.failover import probe_request
@@ -20,7 +20,6 @@ _LAST_PAUSE_S: Final = 1.0
 #: How long `ending_at` keeps waiting after the end time, for messages that are still in transit.
 _LATE_MESSAGES_S: Final = 1.0
 _REPEATS: Final = 3
-T = TypeVar("T")
 
 
 class Outage:
@@ -59,7 +58,7 @@ class Outage:
         self._pause_s = min(2 * self._pause_s, _LAST_PAUSE_S)
 
 
-async def retrying(
+async def retrying[T](
     connection: Connection, read: Callable[[], Awaitable[T]], action: str, cause: OrchError | None = None
 ) -> T:
     """Retries a read with backoff until a manager answers, and returns the result.
@@ -91,7 +90,7 @@ async def retrying(
         return result
 
 
-async def ending_at(until_unix_ms: int, stream: AsyncGenerator[T]) -> AsyncGenerator[T]:
+async def ending_at[T](until_unix_ms: int, stream: AsyncGenerator[T]) -> AsyncGenerator[T]:
     """Yields the messages of a stream, and ends once `until_unix_ms` has passed and the stream has gone quiet.
 
     An `until_unix_ms` of 0 means no limit.
@@ -102,12 +101,12 @@ async def ending_at(until_unix_ms: int, stream: AsyncGenerator[T]) -> AsyncGener
             try:
                 async with asyncio.timeout(left_s):
                     message = await anext(stream)
-            except (StopAsyncIteration, TimeoutError):
+            except StopAsyncIteration, TimeoutError:
                 return
             yield message
 
 
-async def repeating(connection: Connection, attempt: Callable[[], Awaitable[T]]) -> T:
+async def repeating[T](connection: Connection, attempt: Callable[[], Awaitable[T]]) -> T:
     """Runs an operation, and retries it up to `_REPEATS` times if a change of leader interrupts it.
 
     Unlike `retrying`, it does not wait through a longer outage: if no leader answers a probe, the operation's error is

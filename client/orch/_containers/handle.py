@@ -173,7 +173,7 @@ class Containers:
                     await container.prepare()
                     if spec.task.standalone.publish_all:
                         await self._publish_image_ports(container)
-                except (ContainerNotStartedError, InvalidArgument, PermissionDenied):
+                except ContainerNotStartedError, InvalidArgument, PermissionDenied:
                     await container.remove(volumes=True)
                     raise
             except Unavailable as error:

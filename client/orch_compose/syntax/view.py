@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
 from orch_compose.syntax.report import Cause, Report
@@ -12,7 +12,6 @@ from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS
 from orch_support.text import did_you_mean
 from orch_support.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
 
-T = TypeVar("T")
 _INTEGER = re.compile(r"[-+]?[0-9]+")
 
 
@@ -134,7 +133,7 @@ class MappingView:
             return None
         return node.text
 
-    def parsed(self, key: str, parse: Callable[[str], T]) -> T | None:
+    def parsed[T](self, key: str, parse: Callable[[str], T]) -> T | None:
         """Converts the string at `key` with `parse`, and returns the result, or None if it is missing or invalid.
 
         A ValueError from `parse` is reported as an error at the key.
@@ -268,7 +267,7 @@ class MappingView:
                 result.append(node.text)
         return result
 
-    def each_parsed(self, key: str, parse: Callable[[str], T]) -> list[T]:
+    def each_parsed[T](self, key: str, parse: Callable[[str], T]) -> list[T]:
         """Converts the text of each item of the list at `key` with `parse`, and returns the results.
 
         Empty items are passed to `parse` too. An item for which it raises ValueError is reported and left out.
@@ -282,7 +281,7 @@ class MappingView:
                 self.report.error(node.mark, path, f"{text!r} is not valid", str(error), value=node)
         return result
 
-    def pairs_parsed(self, key: str, parse: Callable[[str, str], T]) -> list[T]:
+    def pairs_parsed[T](self, key: str, parse: Callable[[str, str], T]) -> list[T]:
         """Converts the name and the value of each entry of the mapping at `key` with `parse`, and returns the results.
 
         A missing value is passed as "". An entry for which `parse` raises ValueError is reported and left out.

@@ -113,7 +113,7 @@ class TemplateRenderer:
                 variables[name] = value
         except (ValueError, IndexError) as error:
             raise TemplateError(action.source, str(error)) from None
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             raise TemplateError(action.source, "wrong number or type of arguments") from None
         return value
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from orch_model.volumes.policies import is_record_name, record_name, slot_patterns
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 
-_Value = TypeVar("_Value")
 _SERVICE_NAME: Final = re.compile(r"\{\{\s*\.Service\.Name\s*\}\}")
 _TASK_NAME: Final = re.compile(r"\{\{\s*\.Task\.Name\s*\}\}")
 
@@ -33,20 +32,20 @@ def named_mounts(spec: ServiceSpec) -> Iterator[tuple[str, Mount]]:
         yield pattern, mount
 
 
-class VolumePatterns(Generic[_Value]):
+class VolumePatterns[Value]:
     """A lookup table from volume name patterns to values, which is queried with the name of an actual volume.
 
     The patterns come from `named_mounts`.
     """
 
-    def __init__(self, values: dict[str, _Value]) -> None:
+    def __init__(self, values: dict[str, Value]) -> None:
         self.values: Final = values
         self._globs = [pattern for pattern in values if "*" in pattern]
 
-    def certain(self, volume: str) -> list[_Value]:
+    def certain(self, volume: str) -> list[Value]:
         """Returns the values whose pattern certainly matches a volume: its exact name, or with `SLOT` for a number."""
         return [self.values[name] for name in (volume, *slot_patterns(volume)) if name in self.values]
 
-    def possible(self, volume: str) -> list[_Value]:
+    def possible(self, volume: str) -> list[Value]:
         """Returns the values whose pattern may match a volume: the `certain` matches, plus matching ``*`` patterns."""
         return self.certain(volume) + [self.values[glob] for glob in self._globs if fnmatchcase(volume, glob)]

@@ -91,7 +91,7 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
         if not route.managers_only and route in _NODE_ROUTES:
             await backend.bypass_leaderless_manager()
         return await route.handler(request)
-    except (web.HTTPException, ConnectionError):
+    except web.HTTPException, ConnectionError:
         raise
     except NoLeader:
         failure: OrchError = await backend.explain_no_leader()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from aiohttp import web
@@ -21,7 +21,6 @@ from orch_gateway.mirror import Mirror, MirroredState
 from orch_model.name_resolution import Names, best_matches
 from orch_proto import defaults
 
-T = TypeVar("T")
 #: Cache limits: the number of clients with a mirror, the responses cached for each, and the size of one response.
 _MIRRORS: Final = 16
 _RESPONSES: Final = 128
@@ -99,7 +98,7 @@ def polled(render: Callable[[ApiRequest, MirroredState], str | Awaitable[str]]) 
     return handle
 
 
-def find(kind: str, items: Mapping[str, T], reference: str, name_of: Callable[[T], str]) -> T:
+def find[T](kind: str, items: Mapping[str, T], reference: str, name_of: Callable[[T], str]) -> T:
     """Returns the object in `items`, which is keyed by ID, that has this ID, full name or ID prefix.
 
     Raises:

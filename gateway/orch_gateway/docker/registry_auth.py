@@ -54,6 +54,6 @@ def _header(request: ApiRequest, name: str) -> Document:
     """
     try:
         value = json.loads(base64.urlsafe_b64decode(f"{request.http.headers.get(name, '')}=="))  # padding is optional
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         value = None
     return Document(value if isinstance(value, dict) else None, name)

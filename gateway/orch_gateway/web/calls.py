@@ -240,7 +240,7 @@ def _parse(text: str) -> Json | None:
     """Parses a WebSocket message from the browser, and returns None if it is malformed."""
     try:
         request = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(request, dict) or type(request.get("id")) is not int:
         return None

@@ -6,9 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Hashable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-_T = TypeVar("_T")
 #: How long a result is kept. Tabs repeat their reads more often than this, so an older result has no readers left.
 _KEPT_S: Final = 60.0
 
@@ -31,7 +30,7 @@ class SharedReads:
     def __init__(self) -> None:
         self._reads: dict[Hashable, _Read] = {}
 
-    async def result(self, key: Hashable, cache_version: object, read: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    async def result[T](self, key: Hashable, cache_version: object, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Returns the result of `read` for a key, reusing a running or cached read if possible.
 
         `cache_version` is any value that changes when the data should be read again, such as the number of a polling
@@ -41,5 +40,5 @@ class SharedReads:
             now_s = time.monotonic()
             self._reads = {other: each for other, each in self._reads.items() if now_s - each.started_s < _KEPT_S}
             self._reads[key] = _Read(cache_version, now_s, asyncio.create_task(read()))
-        result: _T = await asyncio.shield(self._reads[key].task)
+        result: T = await asyncio.shield(self._reads[key].task)
         return result

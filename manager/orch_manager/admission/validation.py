@@ -11,7 +11,7 @@ import ipaddress
 import posixpath
 import re
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from orch_manager.admission import network_drivers
 from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
@@ -58,7 +58,6 @@ from orch_proto.types_pb2 import (
     PublishMode,
 )
 
-_Value = TypeVar("_Value")
 #: An iterator of validation problems, each a sentence without a full stop.
 Problems = Iterator[str]
 #: Callers stop after this many problems. A hostile spec can have millions, and finding them would stall the leader.
@@ -107,8 +106,8 @@ def stack(spec: StackSpec) -> Problems:
     yield from _dependencies(spec)
 
 
-def _duplicates(values: Iterable[_Value]) -> list[_Value]:
-    seen: set[_Value] = set()
+def _duplicates[Value](values: Iterable[Value]) -> list[Value]:
+    seen: set[Value] = set()
     repeated = []
     for value in values:
         if value in seen:

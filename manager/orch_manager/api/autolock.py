@@ -117,6 +117,6 @@ class Autolock:
                     await self.wait_encrypted()
                 else:
                     await self._peers.wait_encrypted(member.address)
-        except (OrchError, TimeoutError):
+        except OrchError, TimeoutError:
             return False
         return True

@@ -14,7 +14,7 @@ import shlex
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from orch_manager.authorization.lookup import find_for_audit, find_target, resolve
 from orch_manager.authorization.ownership import not_shared, out_of_scope
@@ -36,7 +36,6 @@ from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, NotFound, PermissionDenied
 from orch_rpc.method_access import Scope, cannot, method_named
 
-_Result = TypeVar("_Result")
 _NamesStack = (
     control.DiffStackRequest
     | control.GetStackSourceRequest
@@ -59,7 +58,7 @@ def check_again(reader: StoreReader, request: Any) -> None:
         TeamScope(reader)(call.caller, call.method, request)
 
 
-def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
+def rechecked[Result](request: Any, write: Callable[[Transaction], Result]) -> Callable[[Transaction], Result]:
     """Wraps a transaction function so that it runs in the current call's context and re-authorises the request.
 
     Checking again inside the transaction prevents a TOCTOU race: while a write is queued, a name can be reassigned to
@@ -68,7 +67,7 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
     call = current_call()
     context = contextvars.copy_context()
 
-    def checked(transaction: Transaction) -> _Result:
+    def checked(transaction: Transaction) -> Result:
         check_again(transaction, request)
         return write(transaction)
 

@@ -180,7 +180,7 @@ class Distributor:
         if isinstance(item, Network):
             self.feed.network_changed(item)
         key = (event.kind, event.object_id)
-        node_ids = self.feed.audiences.of([key])
+        node_ids = self.feed.audiences.of([key])  # type: ignore[list-item]  # a message class is hashable
         for session in filter(None, map(self.sessions.get, node_ids)):
             session.assignments.object_changed(key)
         self._concerned |= node_ids

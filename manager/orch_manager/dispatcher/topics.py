@@ -6,10 +6,9 @@ import base64
 import hashlib
 from collections import Counter, deque
 from collections.abc import Collection, Hashable, Iterable
+from compression import zstd
 from itertools import count, pairwise, takewhile
 from typing import Final, NamedTuple
-
-import zstandard
 
 from orch_manager.dispatcher.endpoints import Row
 from orch_proto.dispatcher_pb2 import EndpointBatch, Renumbering, RowNode, ServiceEndpoints
@@ -23,7 +22,6 @@ _SHORTEST_LOG_BYTES: Final = 16 * 1024
 #: are enough.
 _RENUMBERINGS: Final = 4
 _DIGEST_BYTES: Final = 15
-_compress: Final = zstandard.ZstdCompressor(level=1).compress
 
 
 class _Encoded(NamedTuple):
@@ -300,7 +298,7 @@ class Topic:
         parts = list(by_size(entries, len)) or [[]]  # even an empty topic must send its version
         for part in parts:
             head = EndpointBatch(topic=self.number, after=after, version=self.version, digest=self._digest())
-            frames.append(_compress(b"".join([head.SerializeToString(), *part])))
+            frames.append(zstd.compress(b"".join([head.SerializeToString(), *part]), level=1))
             after = self.version
         return frames
 

@@ -117,7 +117,7 @@ class EventDatabase:
             self._sql.executescript(_SCHEMA)
             row = self._sql.execute("SELECT data FROM coverage").fetchone()
             self.coverage = EventCoverage.FromString(row[0] if row else b"")
-        except (sqlite3.Error, DecodeError):
+        except sqlite3.Error, DecodeError:
             self._sql.close()
             raise
 

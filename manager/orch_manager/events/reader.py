@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from orch_manager.clock import Clock
@@ -26,7 +26,6 @@ from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE, OBJECT_K
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, Unavailable
 
-_T = TypeVar("_T")
 #: How long a stream that follows new events waits after a change, so that it reads several changes together.
 _BATCH_S: Final = 0.05
 #: How long after its timestamp an event may still be committed.
@@ -211,7 +210,7 @@ class EventReader:
                 end = await recorder.flush()
                 await recorder.wait_for_copies(after)
 
-    async def _search(self, function: Callable[[EventDatabase], _T]) -> _T:
+    async def _search[T](self, function: Callable[[EventDatabase], T]) -> T:
         """Runs a query in the event database's thread, and allows each API caller only one query at a time.
 
         A caller that hangs up still has to wait for its running query, so that no caller can flood the thread.

@@ -14,7 +14,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.events import gaps
@@ -31,7 +31,6 @@ from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
 
 _log = loggers.get("events")
-_T = TypeVar("_T")
 #: Events are saved once the log has been quiet for `_PAUSE_S`, or at the latest after `_PAUSES` such intervals.
 _PAUSE_S: Final = 1.0
 _PAUSES: Final = 5
@@ -111,14 +110,14 @@ class EventRecorder:
         if self._queued_changes > _BATCH_CHANGES and not is_saving:
             self._saving = asyncio.create_task(self._save(), name="events-batch")  # also while the log is replayed
 
-    async def use(self, function: Callable[[EventDatabase], _T]) -> _T:
+    async def use[T](self, function: Callable[[EventDatabase], T]) -> T:
         """Runs `function` with the event database in the database's thread, and returns its result.
 
         Raises:
             Unavailable: SQLite has reported an error. A corrupt file is replaced with an empty database.
         """
 
-        def run() -> _T:
+        def run() -> T:
             if self._database is None:
                 self._database = EventDatabase(self._directory)
             database = self._database

@@ -148,7 +148,7 @@ async def _first_request(requests: AsyncIterator[bytes]) -> bytes:
     try:
         async with asyncio.timeout(defaults.NODE_CALL_TIMEOUT_MS / 1000):
             return await anext(requests)
-    except (StopAsyncIteration, TimeoutError):
+    except StopAsyncIteration, TimeoutError:
         raise InvalidArgument(_NOT_FORWARDED, "the call has no request") from None
 
 

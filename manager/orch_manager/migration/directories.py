@@ -13,7 +13,7 @@ import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -23,7 +23,6 @@ from orch_support.state_files import remove_file, remove_temporary_files, sync_d
 
 _PLAN: Final = "plan"
 _NOT_DATASTORE_FILES: Final = ("audit", "events", "next", "obsolete")
-_Message = TypeVar("_Message", DatastoreAccess, StagedMigration)
 
 
 class StateDirectory:
@@ -127,9 +126,9 @@ class StateDirectory:
         self._incoming.rmdir()
 
 
-def _read(path: Path, kind: type[_Message]) -> _Message:
+def _read[Message: (DatastoreAccess, StagedMigration)](path: Path, kind: type[Message]) -> Message:
     """Returns the protobuf message in a file, or an empty message if the file is missing or damaged."""
     try:
         return kind.FromString(path.read_bytes())
-    except (FileNotFoundError, DecodeError):
+    except FileNotFoundError, DecodeError:
         return kind()

@@ -10,14 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
-from typing import TypeVar
 
 from orch_manager.notifications.decisions import Timers, decide, root_key
 from orch_manager.notifications.messages import messages_for
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_proto.objects_pb2 import Announcement, Cluster, Notification, NotificationRecord, Receiver
-
-_Addressed = TypeVar("_Addressed", Announcement, Notification)
 
 
 def decide_for_all(
@@ -92,12 +89,12 @@ def _sent_to(receiver: Receiver, announcements: Iterable[Announcement]) -> list[
     return [each for each in announcements if receiver.id in each.receiver_ids]
 
 
-def _merged(by_receiver: Mapping[str, Sequence[_Addressed]]) -> list[_Addressed]:
+def _merged[Addressed: (Announcement, Notification)](by_receiver: Mapping[str, Sequence[Addressed]]) -> list[Addressed]:
     """Merges the receivers' lists of announcements or messages into one list without duplicates.
 
     Each item's `receiver_ids` is set to the receivers that had the item.
     """
-    merged: dict[bytes, _Addressed] = {}
+    merged: dict[bytes, Addressed] = {}
     for receiver_id, items in by_receiver.items():
         for item in items:
             copy = deepcopy(item)

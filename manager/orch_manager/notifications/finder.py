@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from orch_manager.notifications.messages import without_output
-from orch_manager.store.schema import T
+from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_model.status.problems import ClusterProblem, Settled, find_problems
 from orch_model.status.snapshot import Snapshot
@@ -46,7 +46,7 @@ class ProblemFinder:
         self._settled.services -= changed
         self._index = store.index
 
-        def by_id(kind: type[T]) -> dict[str, T]:
+        def by_id[T: StoreObject](kind: type[T]) -> dict[str, T]:
             return {item.id: item for item in store.all(kind)}
 
         snapshot = Snapshot(now_ms, info, by_id(Node), by_id(Stack), by_id(Service), {}, events, self._groups)

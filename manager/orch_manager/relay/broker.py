@@ -6,7 +6,7 @@ import asyncio
 import signal
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc.aio
 
@@ -34,7 +34,6 @@ _RELAYS_PER_NODE: Final = 4
 _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 _POLL_S: Final = 0.2
 _Context = Any
-_Frame = TypeVar("_Frame")
 
 
 class Relay:
@@ -95,7 +94,7 @@ class Relay:
         await _put_unless(self._up, RelayOutput(error=error) if error is not None else None, self.done)
 
 
-async def _put_unless(queue: asyncio.Queue[_Frame], item: _Frame, over: asyncio.Event) -> None:
+async def _put_unless[Frame](queue: asyncio.Queue[Frame], item: Frame, over: asyncio.Event) -> None:
     """Puts an item into a queue, waiting for room if necessary. Gives up if `over` is set during the wait."""
     if not queue.full():
         queue.put_nowait(item)
@@ -204,7 +203,7 @@ class RelayBroker:
                     await context.write(RelayDown(input=RelayInput(signal=signal.SIGKILL)))
                 await context.write(RelayDown(input=RelayInput(cancel=True)))
         # gRPC raises InternalError if an input frame is still being written.
-        except (grpc.aio.UsageError, grpc.aio.InternalError):
+        except grpc.aio.UsageError, grpc.aio.InternalError:
             _log.debug("relay.stream_closed", node=relay.node_id)
         finally:
             for pump in pumps:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, asynccontextmanager, closing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.broker import Relay, RelayBroker
@@ -16,7 +16,6 @@ from orch_proto.node_pb2 import Progress, RelayCall, RelayInput, RelayOutput, Vo
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 from orch_support.cancellation import TaskGroup
 
-_Result = TypeVar("_Result")
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
@@ -89,7 +88,7 @@ class TransferStreams:
             await asyncio.gather(task, return_exceptions=True)
             work.close()
 
-    async def run_unattended(self, work: Coroutine[Any, Any, _Result]) -> _Result:
+    async def run_unattended[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Runs the transfer `work` without a client, discards its messages, and returns its result."""
         results = []
 

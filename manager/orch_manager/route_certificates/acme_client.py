@@ -111,7 +111,7 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
         except ConnectionResetError:
             # A node hangs up if the leader's address is in a range from which it expects the PROXY protocol.
             return not preamble and ask(node, b"PROXY UNKNOWN\r\n")
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
 
     def ask_round_robin() -> None:

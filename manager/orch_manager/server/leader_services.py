@@ -183,7 +183,7 @@ class LeaderServices:
                 for name, service in services.items():
                     # A service runs until it is cancelled, so this only restarts it after an error.
                     group.create_task(background.repeat(name, service), name=name)
-        except* (NotLeader, DatastoreStopped):
+        except* NotLeader, DatastoreStopped:
             _log.info("leader.stopped")
 
     def _on_done(self, task: asyncio.Task[None]) -> None:

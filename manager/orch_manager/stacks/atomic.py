@@ -69,7 +69,7 @@ class AtomicRollbacks:
         while stack := _with_open_release(self._store, stack_id, number):
             try:
                 await self._step(stack, is_informed=self._clock.monotonic_s() >= informed_s)
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(_RETRY_S)
             except Exception as error:  # An error in one stack must not stop the leader.
                 background.report_error("atomic-releases", error)
@@ -110,7 +110,7 @@ class AtomicRollbacks:
         is_recent = self._clock.unix_ms() < release.atomic.failure.at_unix_ms + defaults.REDEPLOY_WAIT_MS
         try:
             await self._stacks.apply(request)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             raise
         except OrchError as error:
             may_pass_later = (is_stopping and is_recent) or not is_informed

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.image_platforms import Platforms, from_report, of_architecture, platforms_of, set_platforms
@@ -44,7 +44,6 @@ _POLL_S: Final = 0.05
 _REGISTRY_WAIT_S: Final = 15.0
 _REGISTRY_NODES: Final = 2
 _CONCURRENT_LOOKUPS: Final = 64
-_Image = TypeVar("_Image")
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,8 +231,8 @@ async def check_restorable(
             raise FailedPrecondition(what, why, "load it again, or build and deploy that release anew") from error
 
 
-async def in_batches(
-    look_up: Callable[[_Image], Awaitable[Any]], references: Sequence[_Image], *, return_exceptions: bool = False
+async def in_batches[Image](
+    look_up: Callable[[Image], Awaitable[Any]], references: Sequence[Image], *, return_exceptions: bool = False
 ) -> list[Any]:
     """Calls `look_up` for each reference, in concurrent batches, and returns the results in order.
 
@@ -311,7 +310,7 @@ def _may_pin_by_id(reference: str, image: ImageSummary) -> bool:
             if document.get("config", {}).get("digest") == image.id:
                 return True
             pending += [entry["digest"] for entry in document.get("manifests", ())]
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         return False
     return False
 

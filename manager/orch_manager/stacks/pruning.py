@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import TypeVar
 
 from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_visible
 from orch_manager.state.objects import kept_secret_ids, used_ids
@@ -15,8 +14,6 @@ from orch_manager.store.tables import StoreReader
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, SUPERSEDED_LABEL
 from orch_model.services.modes import mention
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
-
-_Resource = TypeVar("_Resource", bound=Network | Secret | Config)
 
 
 def superseded_name(name: str, object_id: str) -> str:
@@ -31,7 +28,7 @@ def is_marked(item: StoreObject) -> bool:
     return isinstance(item, Network) and item.pending_delete
 
 
-def marked(item: _Resource, *, keep_for_rollback: bool = False) -> _Resource:
+def marked[Resource: Network | Secret | Config](item: Resource, *, keep_for_rollback: bool = False) -> Resource:
     """Returns a copy of a network, secret or config that is marked for deletion once nothing uses it.
 
     With `keep_for_rollback`, a secret or config is also kept for a rollback of its stack. Networks are never kept for
@@ -45,7 +42,7 @@ def marked(item: _Resource, *, keep_for_rollback: bool = False) -> _Resource:
     return edited
 
 
-def renamed(item: _Resource) -> _Resource:
+def renamed[Resource: Network | Secret | Config](item: Resource) -> Resource:
     """Returns a renamed copy of a network, secret or config, which frees its name for a replacement."""
     edited = copy_of(item)
     edited.spec.annotations.name = superseded_name(item.spec.annotations.name, item.id)

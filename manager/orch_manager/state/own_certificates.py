@@ -147,6 +147,6 @@ def _names(certificate: x509.Certificate) -> list[str]:
     """
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         return []
     return [name.lower() for name in names.get_values_for_type(x509.DNSName)]

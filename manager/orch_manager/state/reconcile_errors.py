@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from orch_manager.clock import Clock
 from orch_manager.store.schema import Kind, StoreObject, label
@@ -25,7 +25,6 @@ from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
 from orch_support import loggers
 
 _log = loggers.get("loops")
-_Result = TypeVar("_Result")
 #: The kinds that have the field `reconcile_error`.
 _MARKED_KINDS: Final = (Cluster, Node, Stack, Service, Network)
 _MESSAGE_CHARACTERS: Final = 200
@@ -126,7 +125,9 @@ class ReconcileErrors:
             self.on_failure(stage)
         return entry
 
-    def tolerate(self, stage: str, item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
+    def tolerate[Result](
+        self, stage: str, item: StoreObject, work: Callable[..., Result], *arguments: Any
+    ) -> Result | None:
         """Calls read-only `work` and returns its result, or records its exception against `item` and returns None."""
         try:
             return work(*arguments)
@@ -220,7 +221,7 @@ class ReconcileErrors:
 _active: ContextVar[ReconcileErrors | None] = ContextVar("orch-reconcile-errors", default=None)
 
 
-def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
+def attempt[Result](item: StoreObject | None, work: Callable[..., Result], *arguments: Any) -> Result | None:
     """Calls `work`, which writes on behalf of `item`, and confines any exception to that object.
 
     Returns the work's result, or None if it raises or is skipped until a retry. After an exception, the error is
@@ -241,7 +242,7 @@ def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: 
         errors.work = outer
 
 
-def tolerate(item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
+def tolerate[Result](item: StoreObject, work: Callable[..., Result], *arguments: Any) -> Result | None:
     """Calls `work`, which only reads `item`, and confines any exception to that object.
 
     Returns the work's result, or None if it raises, in which case the error is recorded against `item`.

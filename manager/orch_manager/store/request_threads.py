@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from orch_manager.store.store import Store
 from orch_rpc.authorization import current_call
 from orch_rpc.caller_categories import Callers, category_of
 
-_Result = TypeVar("_Result")
 
-
-async def in_thread(store: Store, function: Callable[[], _Result]) -> _Result:
+async def in_thread[Result](store: Store, function: Callable[[], Result]) -> Result:
     """Runs a function that reads the store in a worker thread, on a consistent view, and returns its result.
 
     Each user or team gets one thread at a time, so that nobody can occupy them all. Administrators and managers have no

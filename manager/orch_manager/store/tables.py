@@ -5,22 +5,22 @@ from collections.abc import Iterable
 from typing import Any, Protocol, cast
 
 from orch_manager.store.errors import ObjectMutated, UnknownIndex
-from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, Keys, Kind, StoreObject, T, label
+from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, Keys, Kind, StoreObject, label
 from orch_proto.objects_pb2 import Cluster
 
 
 class StoreReader(Protocol):
     """The read interface shared by the store and its transactions."""
 
-    def get(self, kind: type[T], object_id: str) -> T | None:
+    def get[T: StoreObject](self, kind: type[T], object_id: str) -> T | None:
         """Returns an object by ID, or None."""
         ...
 
-    def find(self, kind: type[T], **keys: object) -> list[T]:
+    def find[T: StoreObject](self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects that match every key. Each keyword names an index."""
         ...
 
-    def all(self, kind: type[T]) -> list[T]:
+    def all[T: StoreObject](self, kind: type[T]) -> list[T]:
         """Returns all objects of a kind."""
         ...
 
@@ -113,15 +113,15 @@ class State:
         self.tables: dict[AnyKind, Table] = {kind: Table(kind) for kind in KINDS}
         self._digests: dict[tuple[AnyKind, str], bytes] | None = {} if verify else None
 
-    def get(self, kind: type[T], object_id: str) -> T | None:
+    def get[T: StoreObject](self, kind: type[T], object_id: str) -> T | None:
         """Returns an object by ID, or None."""
         return self.tables[kind].objects.get(object_id)
 
-    def find(self, kind: type[T], **keys: object) -> list[T]:
+    def find[T: StoreObject](self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects of a kind that match every key. Each keyword names an index."""
         return self.tables[kind].find(keys) if keys else self.all(kind)
 
-    def all(self, kind: type[T]) -> list[T]:
+    def all[T: StoreObject](self, kind: type[T]) -> list[T]:
         """Returns all objects of a kind."""
         return list(self.tables[kind].objects.values())
 

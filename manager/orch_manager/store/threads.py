@@ -4,15 +4,13 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from orch_manager.store.changes import Event
-from orch_manager.store.schema import T
+from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 
-R = TypeVar("R")
 #: The size of each thread pool. The threads share one core, so having several adds no throughput. It only keeps a slow
 #: request from delaying the other requests until it ends.
 _THREADS = 8
@@ -34,12 +32,12 @@ class FrozenState(PendingState):
         self.index = index
         self._lock = lock
 
-    def get(self, kind: type[T], object_id: str) -> T | None:
+    def get[T: StoreObject](self, kind: type[T], object_id: str) -> T | None:
         """Returns an object by ID, or None."""
         with self._lock:
             return super().get(kind, object_id)
 
-    def find(self, kind: type[T], **keys: object) -> list[T]:
+    def find[T: StoreObject](self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects of a kind that matched every index key at the frozen log index."""
         with self._lock:
             found = self._base.find(kind, **keys)
@@ -74,7 +72,7 @@ class ThreadPools:
         self._reserved = ThreadPoolExecutor(_THREADS, "store")
         self._owner_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    async def run(self, owner: str, function: Callable[[], R]) -> R:
+    async def run[R](self, owner: str, function: Callable[[], R]) -> R:
         """Runs a function in a worker thread once the owner's earlier functions have ended, and returns its result.
 
         If the caller is cancelled, the owner's next function still waits until this function has ended. An empty owner
@@ -89,7 +87,7 @@ class ThreadPools:
         return await asyncio.shield(result)
 
 
-def call_for_future(function: Callable[[], R]) -> R:
+def call_for_future[R](function: Callable[[], R]) -> R:
     """Calls a function and returns its result, converting a StopIteration into a RuntimeError.
 
     The outcome is meant for an asyncio future, which rejects StopIteration and would then never complete.

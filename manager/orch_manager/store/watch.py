@@ -39,7 +39,7 @@ class Watch(AsyncIterator[Event | Resync]):
 
     def __init__(
         self,
-        feed: "ChangeFeed",
+        feed: ChangeFeed,
         kinds: frozenset[Kind],
         predicate: Callable[[Event], bool] | None,
         queue_events: int,
@@ -114,7 +114,7 @@ class Watch(AsyncIterator[Event | Resync]):
 class ChangeSignal:
     """A cheap, coalescing notification that objects of certain kinds have changed."""
 
-    def __init__(self, feed: "ChangeFeed", kinds: frozenset[Kind]) -> None:
+    def __init__(self, feed: ChangeFeed, kinds: frozenset[Kind]) -> None:
         self._feed = feed
         self._kinds = kinds
         self._changed: set[Kind] = set()

@@ -104,7 +104,7 @@ class FrameCodec:
             return NoFrame(Fault.CORRUPT, "does not match its checksum")
         try:
             plain = self._cipher.decrypt(rest[:_NONCE_BYTES], rest[_NONCE_BYTES:body_bytes], _SEQUENCE.pack(sequence))
-        except (InvalidTag, ValueError):  # A ValueError means that the body is too short for a nonce.
+        except InvalidTag, ValueError:  # A ValueError means that the body is too short for a nonce.
             return NoFrame(Fault.CORRUPT, f"is not record {sequence} of this log, or was tampered with")
         return Frame(plain, end)
 

@@ -37,7 +37,7 @@ class MemberFile:
         replace_file(files, path, f"{body} {crc32(body.encode()):08x}\n".encode())
 
     @classmethod
-    def read(cls, files: Files, path: Path) -> "MemberFile | None":
+    def read(cls, files: Files, path: Path) -> MemberFile | None:
         """Reads the file, or returns None if it does not exist.
 
         Raises:

@@ -343,7 +343,7 @@ class _Header:
     term: int
 
     @classmethod
-    def read(cls, files: Files, path: Path) -> "_Header":
+    def read(cls, files: Files, path: Path) -> _Header:
         """Reads the header. Raises `SnapshotCorrupt` or OSError on failure."""
         raw = files.read(path, 0, _HEADER_BYTES)
         if len(raw) < _HEADER_BYTES or crc32(raw[: _HEADER.size]) != int.from_bytes(raw[_HEADER.size :], "big"):

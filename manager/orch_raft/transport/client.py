@@ -223,7 +223,7 @@ class GrpcTransport:
         self._report_snapshot(peer.raft_id, ok=ok)
 
 
-async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGenerator[raft_pb2.RaftSnapshotChunk, None]:
+async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGenerator[raft_pb2.RaftSnapshotChunk]:
     """Yields the latest snapshot in chunks, reading it in a thread."""
     opened = open_snapshot()
     meta, stream = await asyncio.to_thread(opened.__enter__)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 Unit = Literal["", "ms", "s", "bytes", "count", "ratio", "prefix length", "port", "ticks", "nano CPUs", "%"]
 Kind = Literal["default", "limit"]
-_Value = TypeVar("_Value", int, float, str)
 
 MIB: Final = 1024 * 1024
 KIB: Final = 1024
@@ -33,7 +32,7 @@ class SettingGroup:
     def __init__(self, title: str) -> None:
         self._title = title
 
-    def add(self, name: str, value: _Value, unit: Unit, kind: Kind, reason: str) -> _Value:
+    def add[Value: (int, float, str)](self, name: str, value: Value, unit: Unit, kind: Kind, reason: str) -> Value:
         """Adds a default or limit to `TABLE` and returns its value, so that it can be assigned to a constant.
 
         `name` and `reason` are the texts that the generated documentation shows.

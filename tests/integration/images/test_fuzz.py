@@ -58,7 +58,7 @@ def archive(entries: list[tuple[str, bytes, str, bytes, int]], form: int, seed: 
             info.size = len(content) if kind == tarfile.REGTYPE else 0
             try:
                 tar.addfile(info, io.BytesIO(content))
-            except (ValueError, UnicodeError):
+            except ValueError, UnicodeError:
                 continue  # a name that this format cannot hold
     raw = bytearray(buffer.getvalue())
     draw = random.Random(seed)

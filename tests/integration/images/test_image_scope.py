@@ -6,11 +6,11 @@ import json
 import lzma
 import os
 from collections.abc import Callable
+from compression import zstd
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from orch_images.digests import chain_ids, of_bytes
 from orch_images.errors import ArchiveRefused, ImageError, ImageNotFound, LimitExceeded, NotPermitted
@@ -47,7 +47,7 @@ def test_layer_holds_only_what_its_digest_covers(tmp_path: Path) -> None:
     assert layers.tree(layers.adopt(tree, None).chain_id).stat().st_mode & 0o777 == 0o755
 
 
-@pytest.mark.parametrize("compress", [gzip.compress, lzma.compress, zstandard.compress])
+@pytest.mark.parametrize("compress", [gzip.compress, lzma.compress, zstd.compress])
 def test_compression_bomb_is_stopped(compress: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     """Above the allowance, the limit applies to the compression ratio."""
     monkeypatch.setattr(compression, "EXPANSION_MARGIN_BYTES", 1024)

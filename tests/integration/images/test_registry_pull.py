@@ -10,12 +10,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
-import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -114,7 +114,7 @@ def test_pull_by_tag_and_digest(store: ImageStore, tmp_path: Path) -> None:
 def test_pull_selects_this_platform_from_an_index(store: ImageStore, tmp_path: Path) -> None:
     """The image is pinned by the index's digest, and zstd layers are supported."""
     with RealRegistry(tmp_path) as registry:
-        content = image(layers(), compress=lambda raw: zstandard.ZstdCompressor().compress(raw))
+        content = image(layers(), compress=zstd.compress)
         registry.push("web", "ours", content)
         pinned = registry.push_manifest("web", "many", index(content), OCI_INDEX)
         run_pull(store, f"{registry.host}/web:many")

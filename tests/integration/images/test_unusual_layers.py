@@ -7,10 +7,10 @@ import os
 import stat
 import subprocess
 import tarfile
+from compression import zstd
 from pathlib import Path
 
 import pytest
-import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -181,9 +181,7 @@ def test_copies_skip_devices_and_overlay_attributes(tmp_path: Path) -> None:
 
 def test_zstd_may_start_with_a_skippable_frame() -> None:
     """The output of pzstd is recognised."""
-    assert (
-        open_decompressed(io.BytesIO(b"\x50\x2a\x4d\x18\x01\0\0\0?" + zstandard.compress(b"tar")))[1].read(9) == b"tar"
-    )
+    assert open_decompressed(io.BytesIO(b"\x50\x2a\x4d\x18\x01\0\0\0?" + zstd.compress(b"tar")))[1].read(9) == b"tar"
 
 
 def test_configs_are_read_as_docker_reads_them() -> None:

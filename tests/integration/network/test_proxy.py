@@ -54,7 +54,7 @@ class Node:
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             try:
                 words = path.read_bytes().split(b"\0")
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue
             if b"orch_network.proxy.main" in words and directory in words:
                 found.append(int(path.parent.name))

@@ -9,10 +9,10 @@ import struct
 import subprocess
 import uuid
 from collections.abc import Iterator
+from compression import zstd
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from orch_agent.errors import RelayFailed
 from orch_agent.volumes.btrfs import streams, subvolumes
@@ -101,7 +101,7 @@ def command(kind: int, attributes: dict[int, bytes | int] | None = None) -> byte
 
 
 def forged(*commands: bytes) -> bytes:
-    return zstandard.compress(b"".join([b"btrfs-stream\0\1\0\0\0", *commands, command(END)]))
+    return zstd.compress(b"".join([b"btrfs-stream\0\1\0\0\0", *commands, command(END)]))
 
 
 def uuid_of(path: Path) -> bytes:
@@ -181,7 +181,7 @@ def test_hostile_streams(pools: tuple[Pool, Pool], tmp_path: Path) -> None:
     outside = os.fsencode(tmp_path / "escaped")
     a.add_snapshot(data, "data", "2")
     snapshot = VolumeSnapshot(volume="data", id="2", parent_id="1")
-    honest = zstandard.ZstdDecompressor().decompressobj().decompress(stream_of(a, snapshot))
+    honest = zstd.decompress(stream_of(a, snapshot))
 
     def clone(source: bytes, path: bytes = b"file") -> bytes:
         where: dict[int, bytes | int] = {CLONE_UUID: source, CLONE_CTRANSID: 1, CLONE_PATH: path, CLONE_OFFSET: 0}
@@ -206,8 +206,8 @@ def test_hostile_streams(pools: tuple[Pool, Pool], tmp_path: Path) -> None:
         ),
         "a second subvolume": forged(start, command(SUBVOL, new | {PATH: b"3"})),
         "space without data": forged(start, command(FALLOCATE, {PATH: b"file"})),
-        "cut": zstandard.compress(honest[:-10]),
-        "damaged": zstandard.compress(honest[:30] + b"\xff" + honest[31:]),
+        "cut": zstd.compress(honest[:-10]),
+        "damaged": zstd.compress(honest[:30] + b"\xff" + honest[31:]),
         "not compressed": honest,
         "empty": b"",
     }

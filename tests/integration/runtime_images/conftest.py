@@ -68,7 +68,7 @@ def runtime_socket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def _runs(process: Path, root: str) -> bool:
     try:
         return root.encode() in (process / "cmdline").read_bytes().split(b"\0")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import copy
+from compression import zstd
 from functools import partial
 from typing import Any
 
 import pytest
-import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -284,7 +284,7 @@ def test_a_renumbering_that_does_not_fit_ends_the_session(steps: list[int], *, i
     (digest,) = node.digests()
     batch = EndpointBatch(topic=1, digest=digest if is_known else "other", renumbering=Renumbering(steps=steps))
     with pytest.raises(AssignmentSequenceError, match="does not have the endpoints"):
-        node.apply([zstandard.compress(batch.SerializeToString())], (), is_complete=True)
+        node.apply([zstd.compress(batch.SerializeToString())], (), is_complete=True)
     assert not node.digests()
 
 

@@ -273,8 +273,7 @@ class Harness:
             await self.process.wait()
         self.release.set()
         for writer in self._writers:
-            with suppress(AttributeError):  # from Python 3.11.2, for a TLS connection that has already ended
-                writer.transport.abort()
+            writer.transport.abort()
         for server in self._servers.values():
             server.close()
         await asyncio.sleep(0)

@@ -59,7 +59,7 @@ def add_row(playground: Playground, node: int, row: str) -> bool:
         with closing(http.client.HTTPConnection(address, _PORT, timeout=2)) as connection:
             connection.request("GET", f"/cgi-bin/add?{row}")
             return connection.getresponse().read().strip() == b"ok"
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 

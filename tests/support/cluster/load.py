@@ -20,7 +20,6 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import cast
 
 from orch_support.cancellation import TaskGroup
 
@@ -119,8 +118,8 @@ class Flow(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # a DatagramTransport subclass only since Python 3.12
-        self._transport = cast("asyncio.DatagramTransport", transport)
+        assert isinstance(transport, asyncio.DatagramTransport)
+        self._transport = transport
 
     def datagram_received(self, data: bytes, addr: object) -> None:
         del addr

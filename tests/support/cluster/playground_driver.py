@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -46,7 +46,6 @@ __all__ = [
     "unique_subnet",
     "wait_for",
 ]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -58,7 +57,7 @@ class Result:
     stderr: str
 
 
-def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0, *, pause_s: float = POLL_S) -> T:
+def wait_for[T](condition: Callable[[], T | None], what: str, limit_s: float = 20.0, *, pause_s: float = POLL_S) -> T:
     """Polls until a condition is true and returns its value. Fails with the last value on timeout.
 
     Pass a longer ``pause_s`` if the condition runs a command for many seconds, which would otherwise occupy a core.
@@ -309,7 +308,7 @@ class Playground:
 
         return self._call_any(call)
 
-    def _call_any(self, call: Callable[[control_pb2_grpc.ControlStub], T]) -> T:
+    def _call_any[T](self, call: Callable[[control_pb2_grpc.ControlStub], T]) -> T:
         """Returns the response of the first available manager."""
 
         def attempt() -> T | None:
@@ -319,7 +318,7 @@ class Playground:
         return wait_for(attempt, "a response from a manager")
 
     @staticmethod
-    def _call(node: NodeLayout, call: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
+    def _call[T](node: NodeLayout, call: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
         if not node.manager_socket.exists():
             return None
         # The manager refuses to show a diverged copy to a client that does not name its version.
@@ -488,7 +487,7 @@ class Playground:
         return wait_for(attempt, f"a response on port {port}", limit_s)
 
 
-def on_node(layout: NodeLayout, function: Callable[[], T]) -> T:
+def on_node[T](layout: NodeLayout, function: Callable[[], T]) -> T:
     """Calls a function in a node's network namespace. Sockets that it creates stay in that namespace."""
     return in_network_namespace(layout.namespace_path, function)
 
@@ -502,7 +501,7 @@ def command_line(pid: int) -> list[str]:
     """Returns the arguments of a process, or an empty list if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 

@@ -32,7 +32,7 @@ class _Connection(http.client.HTTPConnection):
             with self.getresponse() as response:
                 response.read()
                 return response.status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.close()
             return 0
 

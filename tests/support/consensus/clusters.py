@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from orch_consensus.datastore import (
     Applied,
@@ -29,10 +29,6 @@ class TimedDatastore(Datastore, Protocol):
     """A datastore whose read barrier takes a timeout."""
 
     async def read_barrier(self, *, timeout_s: float = ...) -> int: ...
-
-
-E = TypeVar("E", bound=TimedDatastore)
-P = ParamSpec("P")
 
 
 def member(raft_id: int) -> Member:
@@ -58,7 +54,7 @@ async def write(datastore: Datastore, commands: Iterable[bytes], *, at_once: int
     return outcomes[-1]
 
 
-class DatastoreCluster(ABC, Generic[E]):
+class DatastoreCluster[E: TimedDatastore](ABC):
     """Datastores by Raft ID, each with its own directory. No timeout expires before `detect_failures_quickly`."""
 
     def __init__(self, directory: Path) -> None:
@@ -203,7 +199,7 @@ async def check_outcomes(cluster: DatastoreCluster[Any], writes: Mapping[bytes, 
             assert data not in commands, outcome
 
 
-def running(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def running[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Runs an asynchronous test with a time limit, and then stops the clusters among its arguments."""
 
     @functools.wraps(test)

@@ -109,7 +109,7 @@ def _fits(field: Any, value: Any) -> bool:
     """Returns whether a field can take a value, which may have been meant for a namesake of another type."""
     try:
         message_factory.GetMessageClass(field.containing_type)(**{field.name: _as_field_value(field, value)})
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -9,12 +9,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Generic, TypeVar
 
 from support.linearizability.history import NEVER_NS, Action, Operation
 from support.linearizability.models import Model
-
-S = TypeVar("S", bound=Hashable)
 
 #: Maximum configurations (linearized operations, state) per search. Each takes about 300 bytes.
 MAX_CONFIGURATIONS = 1_000_000
@@ -30,7 +27,7 @@ class CheckResult(Enum):
 
 
 @dataclass(frozen=True)
-class Finding(Generic[S]):
+class Finding[S: Hashable]:
     """The result of a search."""
 
     result: CheckResult
@@ -43,7 +40,7 @@ class Finding(Generic[S]):
 
 
 @dataclass
-class _Frame(Generic[S]):
+class _Frame[S: Hashable]:
     """A frame of the search stack: a state and the operations left to try from it."""
 
     state: S
@@ -52,7 +49,7 @@ class _Frame(Generic[S]):
 
 
 @dataclass
-class Search(Generic[S]):
+class Search[S: Hashable]:
     """A search for a linearization.
 
     Args:
@@ -188,6 +185,6 @@ class Search(Generic[S]):
         self._next[self._previous[number]] = self._previous[self._next[number]] = number
 
 
-def check(model: Model[S], operations: Sequence[Operation], *, initial: S | None = None) -> Finding[S]:
+def check[S: Hashable](model: Model[S], operations: Sequence[Operation], *, initial: S | None = None) -> Finding[S]:
     """Searches for a linearization of the operations on one object."""
     return Search(model, operations).run(initial)

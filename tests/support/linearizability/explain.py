@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from typing import TypeVar
 
 from support.linearizability.checker import CheckResult, Finding, Search
 from support.linearizability.history import NEVER_NS, Operation, by_key, cut
 from support.linearizability.models import Model
-
-S = TypeVar("S", bound=Hashable)
 
 #: Search limit while shrinking. Reaching it only makes the counterexample longer.
 _SHRINK_CONFIGURATIONS = 20_000
@@ -22,7 +19,7 @@ class NotLinearizable(AssertionError):  # noqa: N818 - named after the result
     """The operations on an object have no valid order, or none was found within the limit."""
 
 
-def assert_linearizable(model: Model[S], operations: Sequence[Operation]) -> int:
+def assert_linearizable[S: Hashable](model: Model[S], operations: Sequence[Operation]) -> int:
     """Checks each key of a history.
 
     Args:
@@ -49,7 +46,7 @@ def assert_linearizable(model: Model[S], operations: Sequence[Operation]) -> int
     return total
 
 
-def counterexample(model: Model[S], operations: Sequence[Operation]) -> str:
+def counterexample[S: Hashable](model: Model[S], operations: Sequence[Operation]) -> str:
     """Describes why one key's history is not linearizable."""
     failing = _shortest_prefix(model, operations)
     before, failing = _from_last_quiescence(model, failing)
@@ -68,7 +65,7 @@ def counterexample(model: Model[S], operations: Sequence[Operation]) -> str:
     return "\n".join(lines)
 
 
-def _describe_longest_order(
+def _describe_longest_order[S: Hashable](
     model: Model[S], failing: Sequence[Operation], deepest: Finding[S], start_ns: int
 ) -> list[str]:
     """Describes the longest valid order and the operations that cannot follow it."""
@@ -84,12 +81,12 @@ def _describe_longest_order(
     ]
 
 
-def _fails(model: Model[S], operations: Sequence[Operation], initial: S) -> bool:
+def _fails[S: Hashable](model: Model[S], operations: Sequence[Operation], initial: S) -> bool:
     search = Search(model, operations, max_configurations=_SHRINK_CONFIGURATIONS)
     return search.run(initial).result is CheckResult.NOT_LINEARIZABLE
 
 
-def _shortest_prefix(model: Model[S], operations: Sequence[Operation]) -> list[Operation]:
+def _shortest_prefix[S: Hashable](model: Model[S], operations: Sequence[Operation]) -> list[Operation]:
     """Returns the shortest failing prefix. Bisection works because linearizability is prefix-closed."""
     responses = sorted({operation.returned_ns for operation in operations if operation.returned_ns != NEVER_NS})
     low, high = 0, len(responses) - 1
@@ -103,7 +100,9 @@ def _shortest_prefix(model: Model[S], operations: Sequence[Operation]) -> list[O
     return prefix if _fails(model, prefix, model.initial()) else list(operations)
 
 
-def _from_last_quiescence(model: Model[S], operations: Sequence[Operation]) -> tuple[set[S], list[Operation]]:
+def _from_last_quiescence[S: Hashable](
+    model: Model[S], operations: Sequence[Operation]
+) -> tuple[set[S], list[Operation]]:
     """Returns the possible states at the last quiescent point and the operations after it."""
     deadlines = model.deadlines(operations)
     events = sorted(
@@ -127,7 +126,7 @@ def _from_last_quiescence(model: Model[S], operations: Sequence[Operation]) -> t
     return {model.initial()}, list(operations)
 
 
-def _drop_irrelevant(model: Model[S], operations: Sequence[Operation], before: set[S]) -> list[Operation]:
+def _drop_irrelevant[S: Hashable](model: Model[S], operations: Sequence[Operation], before: set[S]) -> list[Operation]:
     """Drops reads and rejected operations as long as the history still fails.
 
     Writes are kept so that every value read has a visible source.

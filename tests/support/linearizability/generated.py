@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from support.linearizability.history import NEVER_NS, Action, Operation, Outcome
-from support.linearizability.models import Model, S
+from support.linearizability.models import Model
 
 
 class SimpleRegister:
@@ -98,7 +98,7 @@ def set_history(rng: random.Random, clients: int, count: int, unknown: float = 0
     return history
 
 
-def brute_force_check(model: Model[S], operations: Sequence[Operation]) -> bool:
+def brute_force_check[S: Hashable](model: Model[S], operations: Sequence[Operation]) -> bool:
     """Checks linearizability by trying every order with every subset of the unknown operations."""
     known = [operation for operation in operations if operation.outcome is not Outcome.UNKNOWN]
     unknown = [operation for operation in operations if operation.outcome is Outcome.UNKNOWN]
@@ -119,7 +119,7 @@ def _respects_real_time(order: Sequence[Operation]) -> bool:
     return True
 
 
-def _obeys(model: Model[S], order: Sequence[Operation]) -> bool:
+def _obeys[S: Hashable](model: Model[S], order: Sequence[Operation]) -> bool:
     state: S | None = model.initial()
     for operation in order:
         state = model.step(state, operation) if state is not None else None

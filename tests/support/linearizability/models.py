@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from support.linearizability.history import NEVER_NS, Action, Operation, Outcome
-
-S = TypeVar("S", bound=Hashable)
-
 
 _WRITES = frozenset({Action.CREATE, Action.WRITE})
 
 
-class Model(Protocol[S]):
+class Model[S: Hashable](Protocol):
     """A sequential object with states of type S."""
 
     def initial(self) -> S:

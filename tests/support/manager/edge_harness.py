@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from copy import deepcopy
-from typing import TypeVar
 
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.route_endpoints import route_endpoints
@@ -15,7 +14,6 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Cluster, HostCertificate, N
 from support.followers import Follower
 
 HOST = "shop.example.com"
-_T = TypeVar("_T", bound=StoreObject)
 
 
 class Edge(Follower):
@@ -42,7 +40,7 @@ class Edge(Follower):
         self.put(HostCertificate(id=HOST, pem=b"key"))
         self.put(HostCertificate(id="unrouted.example.com", pem=b"other key"))
 
-    def edit(self, kind: type[_T], object_id: str) -> _T:
+    def edit[T: StoreObject](self, kind: type[T], object_id: str) -> T:
         found = self.state.get(kind, object_id)
         assert found is not None
         return deepcopy(found)

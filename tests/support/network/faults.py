@@ -197,7 +197,7 @@ def run_scenario(controller: NetworkController, root: str, start: int) -> None:
             try:
                 step(controller)
                 break
-            except (NetworkError, KernelError, OSError):
+            except NetworkError, KernelError, OSError:
                 continue
         else:
             raise AssertionError(f"step {number} keeps failing")
@@ -314,7 +314,7 @@ def trial(directory: Path, faults: Faults) -> tuple[object, int]:
         faults.install()
         try:
             controller = create_controller(root)
-        except (NetworkError, KernelError, OSError):
+        except NetworkError, KernelError, OSError:
             # The real process would exit here, and the keeper would restart it.
             os._exit(_CRASH_STATUS)
         run_scenario(controller, root, 0)

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -26,7 +26,6 @@ from orch_network.protocol import Endpoint, Network, Service, Task, TaskAddress
 from support.paths import ROOT
 from support.process_state import in_network_namespace
 
-T = TypeVar("T")
 POLL_S = 0.02
 FIREWALL = str(ROOT / "deploy/firewall.nft")
 _LIMIT_S = 20.0
@@ -37,7 +36,7 @@ def namespace_name(mark: str) -> str:
     return f"orch-net-test-{mark}"
 
 
-def until(attempt: Callable[[], T | None], limit_s: float = _LIMIT_S) -> T:
+def until[T](attempt: Callable[[], T | None], limit_s: float = _LIMIT_S) -> T:
     """Polls ``attempt`` and returns its first true value, or fails at the deadline."""
     deadline = time.monotonic() + limit_s
     while True:

@@ -53,7 +53,7 @@ class Recorder(Observer):
 class HeldFile:
     """A file whose syncs wait for a gate, and fail on demand."""
 
-    def __init__(self, file: WritableFile, files: "HeldFiles") -> None:
+    def __init__(self, file: WritableFile, files: HeldFiles) -> None:
         self._file = file
         self._files = files
 

@@ -23,7 +23,7 @@ class Inode:
 class SimulatedFile:
     """A file open for writing."""
 
-    def __init__(self, disk: "SimulatedDisk", inode: Inode) -> None:
+    def __init__(self, disk: SimulatedDisk, inode: Inode) -> None:
         self._disk = disk
         self._inode = inode
 
@@ -152,7 +152,7 @@ class SimulatedDisk:
         except KeyError:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(path)) from None
 
-    def after_power_loss(self, rng: random.Random) -> "SimulatedDisk":
+    def after_power_loss(self, rng: random.Random) -> SimulatedDisk:
         """Returns one possible state of the disk after a power loss.
 
         Each directory keeps a prefix of its unsynced changes, though any removal may be undone. Each unsynced sector
@@ -175,7 +175,7 @@ class SimulatedDisk:
             disk._durable_directories[path] = [dict(directory)]
         return disk
 
-    def clone(self) -> "SimulatedDisk":
+    def clone(self) -> SimulatedDisk:
         """Returns an independent copy of the visible state."""
         disk = SimulatedDisk()
         for path, names in self._directories.items():

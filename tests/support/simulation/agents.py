@@ -281,7 +281,7 @@ class SimulatedAgent:
             session.refuse_tasks(taken.refused)
             self._replacements.clear()
             self._acknowledged |= {update.task_id for update in updates if update.status.state > task_states.RUNNING}
-        except (StoreError, ProposalError):
+        except StoreError, ProposalError:
             for update in updates:
                 self._pending.setdefault(update.task_id, update.status)
             raise

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from orch_manager.volumes.operations import locks
 from orch_manager.volumes.operations.planning import Plan
@@ -16,8 +16,6 @@ from orch_proto.objects_pb2 import Operation, Task
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
 from support.simulation.cluster import SimulatedCluster
-
-_Result = TypeVar("_Result")
 
 
 async def transfer_outputs(cluster: SimulatedCluster, request: VolumeTransfer, upload: Any = None) -> list[RelayOutput]:
@@ -36,7 +34,7 @@ class ManualOperation:
     async def take(self, plan: Plan) -> list[tuple[Task, str]]:
         return await self.write(partial(locks.take, ids=self._cluster.manager.registry.ids), plan)
 
-    async def write(self, step: Callable[..., _Result], plan: Plan) -> _Result:
+    async def write[Result](self, step: Callable[..., Result], plan: Plan) -> Result:
         return await self._cluster.store.update(partial(step, plan=plan, operation_id=self._id), reason="test")
 
 

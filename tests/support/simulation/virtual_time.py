@@ -7,10 +7,8 @@ import math
 import selectors
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
-
-_T = TypeVar("_T")
 
 
 class _JumpingSelector(selectors.DefaultSelector):  # type: ignore[misc,valid-type]  # chosen by the platform
@@ -43,7 +41,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Returns the virtual time in seconds."""
         return self._jumping.now_s
 
-    def run_in_executor(self, executor: Any, func: Callable[..., _T], *args: Any) -> asyncio.Future[_T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Runs a function at once. Waiting for a real thread would look like idleness and advance the clock."""
         del executor
         future = self.create_future()
@@ -77,7 +75,7 @@ def untimed_batches() -> AbstractContextManager[float]:
     return mock.patch("orch_manager.store.store._BATCH_BUDGET_S", math.inf)
 
 
-def run(coroutine: Coroutine[Any, Any, _T]) -> _T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine in a new virtual-time loop."""
     with untimed_batches(), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(coroutine)

@@ -235,7 +235,7 @@ def test_a_cancelled_controller_keeps_its_container(tmp_path: Path, monkeypatch:
 
 
 def test_a_cancelled_task_kills_a_child_that_ignores_sigterm(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Python 3.11.2, `asyncio.timeout` raises no `TimeoutError` in a task that was cancelled before."""
+    """The wait for the child must still time out in a task that was cancelled before."""
     monkeypatch.setattr(processes, "STOP_WAIT_S", 0.01)
 
     async def scenario() -> int | None:

@@ -12,12 +12,11 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable
+from compression import zstd
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
-
-import zstandard
 
 from orch_agent.host_files import PROGRAM_FILES
 from orch_agent.volumes.btrfs.stream_commands import DEFAULT_ACL, commands, refused, with_default_acl_last
@@ -27,7 +26,8 @@ from orch_proto import defaults
 from orch_support.helper_protocol import AgentChannel, Done, HelperError, serve
 
 _POOL: Final = Path("/pool")
-_WINDOW_BYTES: Final = 8 * defaults.MIB
+#: Limits the window of the decompressor to 8 MiB.
+_ZSTD_OPTIONS: Final[dict[int, int]] = {zstd.DecompressionParameter.window_log_max: 23}
 _ERRORS_BYTES: Final = 500
 
 #: The pool space that a stream command without data is assumed to need for its metadata.
@@ -53,10 +53,9 @@ def _default_acl_of_parent(request: Receive) -> bytes | None:
 
 
 def _pass_on(request: Receive, write: Callable[[bytes], object], agent: AgentChannel) -> None:
-    decompressor = zstandard.ZstdDecompressor(max_window_size=_WINDOW_BYTES)
     done_bytes = 0
     room_bytes = ROOM_BYTES
-    with open(0, "rb", buffering=0) as source, decompressor.stream_reader(source) as stream:
+    with open(0, "rb", buffering=0) as source, zstd.open(source, options=_ZSTD_OPTIONS) as stream:
         for command in with_default_acl_last(commands(stream.read), _default_acl_of_parent(request)):
             room_bytes -= max(len(command), _COMMAND_COST_BYTES)
             if room_bytes < 0:
@@ -105,7 +104,9 @@ def _work(request: Receive, agent: AgentChannel) -> Done:
         _enlarge(0)
         _confine(request)
         _receive(request, agent)
-    except zstandard.ZstdError as error:
+    except EOFError as error:
+        raise refused("it is incomplete") from error
+    except zstd.ZstdError as error:
         raise refused(str(error)) from error
     except (KernelError, OSError) as error:
         raise HelperError("FAILED_PRECONDITION", f"cannot run btrfs receive: {error}") from error

@@ -5,11 +5,11 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 import subprocess
+from compression import zstd
 from contextlib import suppress
 from typing import Final
-
-import zstandard
 
 from orch_agent.volumes.messages import Send
 from orch_kernel.descriptors import memfd_create
@@ -29,10 +29,8 @@ def _send(request: Send, _agent: AgentChannel) -> Done:
         for pipe in (program.stdout, output):
             with suppress(OSError):
                 fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, defaults.MIB)
-        size_bytes = defaults.RELAY_CHUNK_BYTES
-        zstandard.ZstdCompressor(level=1).copy_stream(
-            program.stdout, output, read_size=size_bytes, write_size=size_bytes
-        )
+        with zstd.open(output, "wb", level=1) as compressed:
+            shutil.copyfileobj(program.stdout, compressed, defaults.RELAY_CHUNK_BYTES)
     if not program.returncode:
         return Done()
     start = max(os.fstat(errors).st_size - _ERRORS_BYTES, 0)

@@ -120,7 +120,7 @@ class _Lines:
             return ()
         return tuple(self._body(match, number) for match in _HEREDOC.finditer(text))
 
-    def _body(self, match: "re.Match[str]", number: int) -> Heredoc:
+    def _body(self, match: re.Match[str], number: int) -> Heredoc:
         _, dash, quote, name = match.groups()
         body: list[str] = []
         while self._next < len(self._raw):

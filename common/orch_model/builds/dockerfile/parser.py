@@ -136,7 +136,7 @@ def _any_json_list(text: str) -> list[Any] | None:
         return None
     try:
         return list(json.loads(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -13,7 +13,7 @@ import asyncio
 import struct
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from urllib.parse import unquote
 
 import grpc
@@ -28,7 +28,6 @@ from h2.settings import SettingCodes
 
 from orch_gateway.docker.buildx.tunnels import Tunnel, until_first_ends
 
-_Response = TypeVar("_Response", bound=Message)
 #: The header of each gRPC message: a compression flag and the message's size in bytes.
 _PREFIX: Final = struct.Struct(">?I")
 #: The size limit for a received message. The largest that buildx sends is a secret of 500 KiB.
@@ -144,7 +143,9 @@ class Channel:
             for call in list(self.calls.values()):
                 call.end(CallFailed("it has disconnected"))
 
-    def call(self, method: str, response: type[_Response], metadata: Sequence[tuple[str, str]] = ()) -> Call[_Response]:
+    def call[Response: Message](
+        self, method: str, response: type[Response], metadata: Sequence[tuple[str, str]] = ()
+    ) -> Call[Response]:
         """Starts a gRPC call to buildx and returns it. The caller must close the call.
 
         If the call cannot start, the error is raised later, by `Call.read`.
@@ -193,10 +194,10 @@ class Channel:
             self.calls[stream_id].receive(event)
 
 
-class Call(Generic[_Response]):
+class Call[Response: Message]:
     """One bidirectional streaming gRPC call to buildx. One asyncio task may read while another writes."""
 
-    def __init__(self, channel: Channel, stream_id: int, response: type[_Response]) -> None:
+    def __init__(self, channel: Channel, stream_id: int, response: type[Response]) -> None:
         self.stream_id = stream_id
         #: Set when the flow control window may have grown, so that a blocked `write` can try again.
         self.may_send = asyncio.Event()
@@ -209,7 +210,7 @@ class Call(Generic[_Response]):
         self._has_ended = False
         self._failure: CallFailed | None = None
 
-    async def read(self) -> _Response | None:
+    async def read(self) -> Response | None:
         """Waits for the next message from buildx, and returns None once the call has ended successfully.
 
         Raises:
@@ -292,7 +293,7 @@ class Call(Generic[_Response]):
         self._unacknowledged_bytes = 0
         self._channel.has_output.set()
 
-    def _take_message(self) -> _Response | None:
+    def _take_message(self) -> Response | None:
         if len(self._received) < _PREFIX.size:
             return None
         is_compressed, size_bytes = _PREFIX.unpack_from(self._received)

@@ -209,7 +209,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
             data = await context.read()
             try:
                 return buildkit.BytesMessage.FromString(data).data
-            except (DecodeError, TypeError):  # at the end of the stream, `data` is not bytes
+            except DecodeError, TypeError:  # at the end of the stream, `data` is not bytes
                 return b""
 
         async def write(data: bytes) -> None:

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from orch_manager.errors import translate_errors
 from orch_manager.relay.transfer_streams import NodeEnd
@@ -37,7 +37,6 @@ from orch_rpc.errors import FailedPrecondition, OrchError, ResourceExhausted, So
 from orch_support import loggers
 
 _log = loggers.get("volumes")
-_Result = TypeVar("_Result")
 _POLL_S: Final = 0.05
 #: One of the `execute_*` functions.
 Executor = Callable[["Execution", Plan], Coroutine[Any, Any, None]]
@@ -66,7 +65,7 @@ async def start_operation(planner: Planner, plan: Plan, execute: Executor) -> Op
             async with aclosing(execution.streams.run(execute(execution, plan))) as outputs:
                 async for output in outputs:
                     run.report(output)
-        except (Unavailable, ResourceExhausted):
+        except Unavailable, ResourceExhausted:
             raise  # Another attempt may succeed, which is better than a standby's older data.
         except OrchError as error:
             is_source_at_fault = execution.streams.failed_node == planner.node_name(plan.source)
@@ -131,14 +130,14 @@ class Execution:
         for text in texts:
             await self.streams.send(RelayOutput(warning=text))
 
-    async def write(self, plan: Plan, change: Callable[[Transaction], _Result]) -> _Result:
+    async def write[Result](self, plan: Plan, change: Callable[[Transaction], Result]) -> Result:
         """Runs a transaction on the store."""
         with translate_errors(plan.what):
             return await self.store.update(change, reason="transfer volume")
 
-    async def open_first_target(
-        self, stack: AsyncExitStack, plan: Plan, open_target: Callable[[AsyncExitStack, Plan], Awaitable[_Result]]
-    ) -> tuple[Plan, _Result]:
+    async def open_first_target[Result](
+        self, stack: AsyncExitStack, plan: Plan, open_target: Callable[[AsyncExitStack, Plan], Awaitable[Result]]
+    ) -> tuple[Plan, Result]:
         """Prepares the plan's target or else the first alternative that works. If none does, raises the first error."""
         errors = []
         for each in (plan, *plan.alternatives):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from orch_manager.authorization.lookup import resolve
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -55,7 +55,6 @@ from orch_rpc.errors import (
     from_call_error,
 )
 
-_Result = TypeVar("_Result")
 FORCE_ADVICE: Final = "to replace that data, add --force"
 #: The errors after which another target may still work.
 TARGET_ERRORS: Final = (ResourceExhausted, FailedPrecondition, Unavailable)
@@ -118,7 +117,7 @@ class Planner:
 
     # ---- questions -----------------------------------------------------------------------------------
 
-    async def read(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
+    async def read[Result](self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Calls a function in a thread, with the store as its first argument."""
         return await in_thread(self.store, lambda: function(self.store, *arguments))
 

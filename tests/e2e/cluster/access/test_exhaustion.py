@@ -101,7 +101,7 @@ async def eventually(attempt: Callable[[], Awaitable[object]]) -> None:
     while True:
         try:
             await attempt()
-        except (grpc.RpcError, OSError):
+        except grpc.RpcError, OSError:
             if asyncio.get_running_loop().time() > deadline_s:
                 raise
             await asyncio.sleep(0.1)
@@ -136,7 +136,9 @@ class Trial:
         self._memory.reset()
         before = self._memory.growth_bytes()
         outcomes = [Outcome() for _ in call.requests]
-        async with running(map(lambda each, outcome: each.send(outcome), call.requests, outcomes, strict=True)) as tasks:
+        async with running(
+            map(lambda each, outcome: each.send(outcome), call.requests, outcomes, strict=True)
+        ) as tasks:
             await asyncio.wait(tasks, timeout=QUICK_S)
             costly = [
                 request
@@ -192,7 +194,7 @@ class Trial:
         try:
             await self._use(self._fixtures.member, NAME)
             await self._docker.fetch(self._fixtures.member, "GET /version")
-        except (grpc.RpcError, OSError):
+        except grpc.RpcError, OSError:
             await asyncio.to_thread(self._fixtures.restore)
             raise
 

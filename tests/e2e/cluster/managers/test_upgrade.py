@@ -174,7 +174,7 @@ def uninterrupted_traffic(playground: Playground) -> Iterator[None]:
     def is_serving() -> bool:
         try:
             return all(request_all() for _ in range(4))
-        except (OSError, AssertionError):
+        except OSError, AssertionError:
             return False
 
     wait_for(is_serving, "the published port and the route on all nodes")

@@ -110,7 +110,7 @@ def fetch_from_node(three: Playground, number: int, port: int, path: str = "/nam
         with opener.open(f"http://{three.node_layout(number).address}:{port}{path}", timeout=3) as response:
             text: str = response.read().decode()
             return text.strip().replace("::ffff:", "").strip("[]")
-    except (urllib.error.URLError, OSError):
+    except urllib.error.URLError, OSError:
         return ""
 
 

@@ -56,7 +56,7 @@ def is_namespace_init(pid: int) -> bool:
     """Returns whether a process is PID 1 of its namespace."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     numbers = next(line for line in status.splitlines() if line.startswith("NSpid:")).split()
     return numbers[-1] == "1"

@@ -115,7 +115,7 @@ def processes() -> list[str]:
             continue
         try:
             fields = dict(line.split(":", 1) for line in (entry / "status").read_text().splitlines() if ":" in line)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         uid = int(fields["Uid"].split()[0])
         if (uid == UID or 0 <= uid - SUBORDINATE_FIRST < 65536) and not fields["State"].strip().startswith("Z"):
@@ -156,7 +156,7 @@ def page() -> str:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{PORT}/", timeout=2) as response:
             return str(response.read().decode())
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return ""
 
 

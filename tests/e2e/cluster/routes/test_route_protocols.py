@@ -148,7 +148,7 @@ async def chat(sites: list[Site], transports: list[str], limit_s: float) -> str:
             async with asyncio.timeout(limit_s):  # a client that has failed waits for its open poll
                 await client.connect(f"https://{sites[0].host}", transports=transports, wait_timeout=limit_s)
                 answer = await client.call("who")
-        except (socketio.exceptions.SocketIOError, TimeoutError):
+        except socketio.exceptions.SocketIOError, TimeoutError:
             return ""
         return str(answer) if client.transport() == transports[-1] else ""
 

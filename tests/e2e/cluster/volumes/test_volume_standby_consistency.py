@@ -38,7 +38,7 @@ def copy_standby(shop: Playground, node: str) -> bool:
             subvolumes.snapshot(snapshot, pin, read_only=True)
         for name, pin in pins.items():
             subprocess.run(["rsync", "-a", "--delete", "--ignore-times", f"{pin}/", shop.folder / name], check=True)
-    except (ValueError, FileNotFoundError):
+    except ValueError, FileNotFoundError:
         return False
     finally:
         for pin in pins.values():

@@ -18,7 +18,7 @@ class Image:
     snapshot: SnapshotMeta = NO_SNAPSHOT
     entries: list[Entry] = field(default_factory=list)
 
-    def copy(self) -> "Image":
+    def copy(self) -> Image:
         """Returns an independent copy."""
         return Image(self.hard_state, self.snapshot, list(self.entries))
 

@@ -62,7 +62,7 @@ class FaultMix:
     lazy_commit: bool
 
     @classmethod
-    def draw(cls, rng: random.Random) -> "FaultMix":
+    def draw(cls, rng: random.Random) -> FaultMix:
         """Returns a random mix in which each fault is absent, rare or frequent."""
 
         def rate(rare: float, frequent: float) -> float:
@@ -99,7 +99,7 @@ class FaultMix:
         )
 
     @classmethod
-    def calm(cls, *, longest_sync: int = 1) -> "FaultMix":
+    def calm(cls, *, longest_sync: int = 1) -> FaultMix:
         """Returns a fault-free mix for three members under load."""
         return cls(
             voters=3,

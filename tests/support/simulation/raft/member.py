@@ -27,11 +27,11 @@ class World(Protocol):
         """Sends a message."""
         ...
 
-    def sync_later(self, member: "Member") -> None:
+    def sync_later(self, member: Member) -> None:
         """Schedules a call to `sync_done`."""
         ...
 
-    def apply_later(self, member: "Member") -> None:
+    def apply_later(self, member: Member) -> None:
         """Schedules a call to `apply_some`."""
         ...
 

@@ -6,12 +6,12 @@ import random
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from compression import zstd
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import UnpackLimits
@@ -104,7 +104,7 @@ def test_redirect_loop_of_a_token_server_ends(store: ImageStore, faulty: FaultyR
     assert len(faulty.seen) == 11
 
 
-@pytest.mark.parametrize("compress", [gzip.compress, zstandard.ZstdCompressor().compress])
+@pytest.mark.parametrize("compress", [gzip.compress, zstd.compress])
 def test_compression_bomb_is_rejected(
     store: ImageStore, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch, compress: Callable[[bytes], bytes]
 ) -> None:

@@ -7,10 +7,10 @@ import lzma
 import os
 import random
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from orch_agent.containers.copy_worker import copy_in
 from orch_agent.containers.messages import CopyIn
@@ -36,7 +36,7 @@ COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": gzip.compress,
     "bzip2": bz2.compress,
     "xz": lzma.compress,
-    "zstd": zstandard.ZstdCompressor(write_checksum=True).compress,
+    "zstd": lambda data: zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: 1}),
 }
 
 

@@ -102,7 +102,7 @@ def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
             before = contents(overlay)
             try:
                 perform(tx, plan)
-            except (TransactionError, KeyError):
+            except TransactionError, KeyError:
                 tx.roll_back()
                 assert contents(overlay) == before
                 continue

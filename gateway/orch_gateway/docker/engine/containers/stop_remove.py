@@ -147,7 +147,7 @@ async def _end(backend: Backend, task: Task, ending: Awaitable[object]) -> None:
     """
     try:
         await ending
-    except (FailedPrecondition, NotFound):
+    except FailedPrecondition, NotFound:
         if not await _await_report(backend, task, has_ended):
             raise
     else:
@@ -158,7 +158,7 @@ async def _await_report(backend: Backend, task: Task, condition: Callable[[Task]
     try:
         async with asyncio.timeout(_REPORT_TIMEOUT_S):
             await wait_until(backend, task, condition)
-    except (TimeoutError, Unavailable):  # The node has made the change, even if no manager knows of it yet.
+    except TimeoutError, Unavailable:  # The node has made the change, even if no manager knows of it yet.
         return False
     return True
 
