@@ -20,7 +20,7 @@ enter() {
   umount /mnt
   git clone --quiet . "$root/root/orch"
   cp /etc/resolv.conf /etc/hosts "$root/etc"
-  cp /etc/ssl/certs/ca-certificates.crt "$root/etc/pip-ca.crt"
+  cp /etc/ssl/certs/ca-certificates.crt "$root/etc/host-ca.crt"
   mount --bind "$root" "$root"
   for folder in /dev /proc /sys /var/cache/orch-tests; do mount --mkdir --rbind "$folder" "$root$folder"; done
   mount -t tmpfs -o mode=755 run "$root/run"
@@ -29,7 +29,7 @@ enter() {
   pivot_root . mnt
   umount --lazy /mnt
   cd /root/orch
-  exec env -i HOME=/root LANG=C.UTF-8 PATH=/usr/sbin:/usr/bin PIP_CERT=/etc/pip-ca.crt bash -c "$command"
+  exec env -i HOME=/root LANG=C.UTF-8 PATH=/usr/sbin:/usr/bin {PIP_CERT,SSL_CERT_FILE}=/etc/host-ca.crt bash -c "$command"
 }
 
 unshare --mount --propagation private bash -ec "$(declare -f enter); enter \"\$@\"" fresh-debian "$image" "$root" "$command"
