@@ -7,7 +7,9 @@
 # The command also finds orch's system accounts, which the machine itself does not get.
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
+checkout=$(realpath "$(dirname "$0")/..")
 
+# $0 is the checkout.
 isolate() {
   mount -t tmpfs -o mode=755 run /run
   mkdir /run/netns /run/lock
@@ -16,6 +18,8 @@ isolate() {
   umount --lazy /sys
   mount -t sysfs sysfs /sys
   mount --move /run/netns /sys/fs/cgroup
+  # orch's accounts must be able to read the checkout, also below a private directory such as root's home.
+  PYTHONPATH=$0/tests "$0/.venv/bin/python" -P -c 'from support.cluster import ordinary_user; ordinary_user.expose_checkout()'
   # Mounts propagate between the namespaces that are created from here on, as on a host with systemd.
   mount --make-rshared /
 
@@ -37,4 +41,4 @@ isolate() {
   ip route add default via 198.18.0.1
 }
 
-exec unshare --net --mount --propagation private bash -ec "$(declare -f isolate); isolate; exec \"\$@\"" isolated "$@"
+exec unshare --net --mount --propagation private bash -ec "$(declare -f isolate); isolate; exec \"\$@\"" "$checkout" "$@"

@@ -86,7 +86,7 @@ def _find_test_files(root: Path) -> set[Path]:
     """Returns every ``test_*.py`` below a directory, except those in virtual environments."""
     found: set[Path] = set()
     for directory, subdirectories, names in os.walk(root):
-        if "pyvenv.cfg" in names or "conda-meta" in subdirectories:
+        if "pyvenv.cfg" in names or Path(directory).name.startswith(".venv"):
             subdirectories.clear()
         else:
             found.update(Path(directory, name) for name in fnmatch.filter(names, "test_*.py"))

@@ -17,8 +17,6 @@ from typing import Any
 
 import uvloop
 
-import orch_manager  # noqa: F401  # first: how managers set grpc up
-
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from orch_consensus.datastore import (

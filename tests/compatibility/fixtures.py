@@ -6,6 +6,7 @@ import io
 import json
 import lzma
 import subprocess
+import warnings
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -74,7 +75,9 @@ class Release:
     def _update_names(self, recorded: dict[str, Any], kind: type[Message]) -> None:
         """Encodes each recorded message with the release's protocol, and decodes it with today's."""
         for key, fields in recorded.items():
-            old = ParseDict(fields, self._message_classes[kind.DESCRIPTOR.full_name]())
+            # protobuf decodes bytes fields in a way that Python 3.15 warns about.
+            with warnings.catch_warnings(action="ignore", category=FutureWarning):
+                old = ParseDict(fields, self._message_classes[kind.DESCRIPTOR.full_name]())
             new = kind.FromString(old.SerializeToString())
             new.DiscardUnknownFields()
             assert new.ByteSize() == old.ByteSize(), f"{kind.__name__} {key} has a field that is no longer declared"

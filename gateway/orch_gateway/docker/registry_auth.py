@@ -52,8 +52,10 @@ def _header(request: ApiRequest, name: str) -> Document:
 
     As in Docker, a malformed header counts as an empty object, because some clients send a placeholder word.
     """
+    # Clients use either of Base64's alphabets, with or without padding.
+    encoded = request.http.headers.get(name, "").replace("+", "-").replace("/", "_")
     try:
-        value = json.loads(base64.urlsafe_b64decode(f"{request.http.headers.get(name, '')}=="))  # padding is optional
+        value = json.loads(base64.urlsafe_b64decode(encoded))
     except ValueError, RecursionError:
         value = None
     return Document(value if isinstance(value, dict) else None, name)

@@ -92,7 +92,8 @@ def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "in
     if action == "check":
         return SendResult()
     # Apprise knows each provider's size limit, but by default leaves it to the provider to refuse a longer message.
-    if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
+    # To ntfy it would send a file, which a self-hosted server refuses unless it is configured for attachments.
+    if plugin.overflow_mode in (apprise.OverflowMode.UPSTREAM, apprise.OverflowMode.ATTACH):
         plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
     sent = apprise.Apprise(plugin, asset=asset).notify(body, title, kind, body_format=apprise.NotifyFormat.TEXT)
     return SendResult() if sent else failures.result

@@ -45,7 +45,7 @@ def test_a_long_message_is_cut_to_the_limit_of_its_provider() -> None:
     with receiving(Http) as server:
         assert not asyncio.run(delivery.run_sender("send", f"ntfy://{server.address}/alerts", long)).error
     (request,) = server.requests
-    assert 7000 < len(request.body["message"]) <= 7800
+    assert 4000 < len(request.body["message"]) < 4096
 
 
 def test_mail_arrives_as_plain_text() -> None:

@@ -41,6 +41,11 @@ def _enter_host(directory: Path) -> None:
         if target.exists():
             mounts.mount(str(directory / name), str(target), "", mounts.MS_BIND)
     mounts.mount(str(directory / "tun"), "/dev/net/tun", "", mounts.MS_BIND)
+    expose_checkout()
+
+
+def expose_checkout() -> None:
+    """Makes this checkout and its interpreter accessible to all users. Call this in a private mount namespace."""
     expose([Path(sys.base_prefix), Path(sys.prefix), Path(__file__).resolve().parents[3]])
 
 
