@@ -6,7 +6,7 @@
 `host` compares the package with the installer of 0.2.0, each on a fresh virtual Debian 12 host that has their Debian
 packages already. It needs the package registries, so do not run it through tests/isolated.sh.
 
-`python` compares the bundled interpreter with this environment's, which should be the distribution's, on the same code.
+`python` compares the bundled interpreter with this environment's, on the same code.
 Run it once directly, which builds the release and then isolates itself. Each gets a playground with ten tasks.
 """
 
