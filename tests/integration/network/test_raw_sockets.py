@@ -159,16 +159,18 @@ def send_with_late_port(namespace: str, source: str, destination: str, port: int
 
 @pytest.mark.slow
 def test_checksum_offload_opens_no_overlay(lab: Lab, net: NetworkClient) -> None:
-    """A task can change a datagram's port after every rule has seen it, but not that of a VXLAN packet."""
+    """A task can change a datagram's port after every rule has seen it, so no VXLAN packet may leave for any port.
+
+    Linux 7.3 puts the checksum in its proper place, and leaves the port alone. The test therefore captures all ports.
+    """
     net.network_set(FRONT)
     attacker = net.attach(task("a", "10.0.1.5"))
     until(lambda: is_reachable(attacker, lab.CLIENT_ADDRESS))
     complete_checksums_on(lab.node_path, b"out0")
-    with udp_socket(lab.client_path, 5) as other_node:
-        other_node.bind(("", limits.VXLAN_PORT))
+    with capture(lab.client_path) as frames:
         for data in (vxlan_packet(4711, lab.CLIENT_ADDRESS, "10.0.9.5", 7, PAYLOAD), PAYLOAD):
             send_with_late_port(attacker, "10.0.1.5", lab.CLIENT_ADDRESS, limits.VXLAN_PORT, data)
-        assert other_node.recv(2048) == PAYLOAD
+    assert [frame[42:] for frame in frames if frame[23] == socket.IPPROTO_UDP] == [PAYLOAD]
 
 
 @pytest.mark.slow
