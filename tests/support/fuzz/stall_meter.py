@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
@@ -45,7 +45,18 @@ class MeteredLoop(VirtualTimeLoop):
                 self.longest_stall_s, before_s = max(self.longest_stall_s, now_s - before_s), now_s
         # As on a real loop, the result arrives in a later iteration. Otherwise a series of calls would count as one
         # stall.
-        return asyncio.wrap_future(running, loop=self)
+        result = self.create_future()
+        self.call_soon(_copy_outcome, running, result)
+        return result
+
+
+def _copy_outcome(source: Future[Any], target: asyncio.Future[Any]) -> None:
+    if target.cancelled():
+        return
+    if (error := source.exception()) is not None:
+        target.set_exception(error)
+    else:
+        target.set_result(source.result())
 
 
 @contextmanager
