@@ -112,7 +112,7 @@ def test_access_rules_outlast_dockers_commands_and_a_restore(tmp_path: Path, bus
                     docker("service", *command, "--detach", "shop_admin")
                     wait_for(has_succeeded, "the rollback", 60)
                     result = docker("service", "update", "--detach", "--label-add", f"by={command[0]}", "shop_admin")
-                    assert f"{host} has other" in result.stderr
+                    assert f"{host} has access rules that differ" in result.stderr
                     wait_for(lambda: admitted() == {"second"}, "the present password")
                 deploy(2, None)
                 assert f"{host} keeps" in lab.deploy("shop", web=service("*.shop.localhost")).stderr

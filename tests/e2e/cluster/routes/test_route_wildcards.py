@@ -173,12 +173,9 @@ def test_each_mistake_is_explained_and_its_correction_applies_at_once(tmp_path: 
         wait_for_error(lab, "delegated.example.com is a zone of its own")
         lab.sites("ann.alias.example.com")
 
-        for words in (
-            ("backup", str(tmp_path / "backup")),
-            ("leave", "--force"),
-            ("restore", str(tmp_path / "backup")),
-        ):
-            lab.playground.orch("cluster", *words)
+        lab.playground.orch("backup", "save", str(tmp_path / "backup"))
+        lab.playground.orch("cluster", "leave", "--force")
+        lab.playground.orch("cluster", "restore", str(tmp_path / "backup"))
         assert "ACME key ID" in lab.playground.orch("cluster", "info").stdout
         lab.deploy("restored", "-d", web=service({"host": "*.restored.example.com", "redirect": "private.example.com"}))
         lab.sites("ann.restored.example.com")
