@@ -119,8 +119,9 @@ def test_access_rules_outlast_dockers_commands_and_a_restore(tmp_path: Path, bus
                 assert admitted() == {"second"}
                 assert site.serial() == replace(site, host="ann.shop.localhost").serial()
                 assert host in playground.orch("route", "ls").stdout
-                for words in (("backup", backup), ("leave", "--force"), ("restore", backup)):
-                    playground.orch("cluster", *words)
+                playground.orch("backup", "save", backup)
+                playground.orch("cluster", "leave", "--force")
+                playground.orch("cluster", "restore", backup)
                 wait_for(lambda: admitted() == {"second"}, "the restored access rules", 90)
                 knocks.wait_for(401)
             lab.deploy("shop", web=service("*.shop.localhost", host))
