@@ -157,7 +157,10 @@ def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> N
     tab, lines = open_logs(sign_in, nodes, "shop_talk")
     run(nodes, "head -c 10000000 /dev/zero | tr '\\000' x; echo; echo after")
     expect(lines.last).to_have_text("after")
-    expect(lines.filter(has_text="xxx")).to_have_text([re.compile("x … the rest of this line is not shown")])
+    # The line is larger than a follower's backlog. If the follower falls behind, it shows a new piece after each gap.
+    pieces = lines.filter(has_text="xxx").all_text_contents()
+    assert 1 <= len(pieces) <= 1 + lines.filter(has_text="skipped").count()
+    assert all(piece.endswith("x … the rest of this line is not shown") for piece in pieces)
     run(nodes, "seq 300000")
     expect(lines.last).to_have_text("300000")
     expect(lines.last).to_be_in_viewport()
