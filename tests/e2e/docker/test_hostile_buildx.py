@@ -52,7 +52,8 @@ class FakeBuildx:
 
     async def upgrade(self, path: str, session_id: str = "") -> tunnels.Tunnel:
         reader, writer = await asyncio.open_unix_connection(self.api.path)
-        self.cleanup.callback(writer.transport.abort)
+        # This also keeps the writer alive, which would close the connection when it is collected.
+        self.cleanup.callback(lambda: writer.transport.abort())  # noqa: PLW0108
         headers = f"Host: x\r\nConnection: Upgrade\r\nUpgrade: h2c\r\nX-Docker-Expose-Session-Uuid: {session_id}"
         writer.write(f"POST {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
         assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
