@@ -157,7 +157,8 @@ def test_testcontainers(docker: DockerCli, image: str, tmp_path: Path, *, ryuk: 
     env["TESTCONTAINERS_CONNECTION_MODE"] = "gateway_ip"  # as inside a container: the node is not localhost
     # A stand-in for Ryuk, which mounts the socket as on an installed node.
     env |= {"RYUK_CONTAINER_IMAGE": "ryuk:1", "TESTCONTAINERS_DOCKER_SOCKET_OVERRIDE": "/run/orch/docker.sock"}
-    (tmp_path / "Dockerfile").write_text("FROM test:1\nCMD echo Started && exec httpd -f -p 8080\n")
+    acknowledge = "echo Started && exec busybox nc -ll -p 8080 -e sh -c 'echo ACK; cat >/dev/null'"
+    (tmp_path / "Dockerfile").write_text(f"FROM test:1\nCMD {acknowledge}\n")
     docker.playground.orch("image", "build", "--tag", "ryuk:1", str(tmp_path))
     before = docker("ps", "-aq", f"--filter=ancestor={image}").stdout
     command = [str(python), "-c", TESTCONTAINERS]
