@@ -237,7 +237,9 @@ def test_default_seccomp_filter(
 
     script = "grep -E '^Seccomp|NoNew' /proc/self/status; unshare -m true; mount -t tmpfs t /tmp; sleep 100"
     client.run(node.plan(["sh", "-c", script], container_id=name, change=filtered, **options))
-    wait_for(lambda: "mount:" in node.output(name), "the program's output")
+    # The two streams have separate pipes, so either may reach the log first.
+    wait_for(lambda: "mount:" in node.output(name, "stderr"), "the program's errors")
+    wait_for(lambda: "Seccomp:" in node.output(name, "stdout"), "the program's output")
     output = node.output(name)
     assert f"NoNewPrivs:\t{int(not gains)}" in output
     assert "Seccomp:\t2" in output
