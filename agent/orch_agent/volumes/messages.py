@@ -126,9 +126,13 @@ class MountRequest(Message, frozen=True):
 
 
 class Send(Message, frozen=True):
-    """Asks the helper to run a ``btrfs send`` command, and to write the compressed stream to standard output."""
+    """Asks the helper to run ``btrfs send``, and to write the compressed stream to standard output."""
 
-    command: list[str]
+    program: str
+    #: The directory of the snapshot to send.
+    snapshot: str
+    #: The directory of the snapshot that the receiver already has, or "" to send everything.
+    parent: str
 
 
 class Receive(Message, frozen=True):

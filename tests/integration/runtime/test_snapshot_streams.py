@@ -160,6 +160,53 @@ def test_files_do_not_inherit_the_acl_of_the_top_directory(pools: tuple[Pool, Po
         assert attributes(b.snapshot_path("data", str(number))) == attributes(data), number
 
 
+def test_setuid_and_setgid_bits_survive_a_change_of_owner(pools: tuple[Pool, Pool]) -> None:
+    """Btrfs sends only the new owner if the mode is the same as before, although chown clears these bits."""
+    a, b = pools
+    data = new_data(a)
+    modes = {"setuid": 0o4755, "setgid": 0o2755, "both": 0o6711, "plain": 0o755}
+    for name, mode in modes.items():
+        (data / name).touch()
+        (data / name).chmod(mode)
+    ship(a, b, data, "1")
+    modes["renamed"] = modes.pop("both")
+    (data / "both").rename(data / "renamed")
+    (data / "link").symlink_to("setuid")
+    for name, mode in modes.items():
+        os.chown(data / name, 70, 70)
+        (data / name).chmod(mode)
+    ship(a, b, data, "2", "1")
+    arrived = {name: (b.snapshot_path("data", "2") / name).stat() for name in modes}
+    assert {name: stat.S_IMODE(each.st_mode) for name, each in arrived.items()} == modes
+    assert {each.st_uid for each in arrived.values()} == {70}
+
+
+def test_a_file_does_not_get_the_setuid_bit_of_another(pools: tuple[Pool, Pool]) -> None:
+    """The stream changes a file before it renames the file's directory, so the path then names another file."""
+    a, b = pools
+    data = new_data(a)
+    for name in ("plain", "setuid"):
+        (data / name).touch()
+    for name, mode in (("plain", 0o755), ("setuid", 0o4755)):
+        (data / f"{name}.d").mkdir()
+        (data / name).rename(data / f"{name}.d/program").chmod(mode)
+    ship(a, b, data, "1")
+    os.chown(data / "plain.d/program", 70, 70)
+    (data / "plain.d").rename(data / "old.d")
+    (data / "setuid.d").rename(data / "plain.d")
+    ship(a, b, data, "2", "1")
+    assert stat.S_IMODE((b.snapshot_path("data", "2") / "old.d/program").stat().st_mode) == 0o755
+
+
+def test_the_sender_lets_btrfs_finish(pools: tuple[Pool, Pool]) -> None:
+    """The end of a short stream arrives before btrfs send has exited. Closing its pipe then would sometimes kill it."""
+    pool, _ = pools
+    data = new_data(pool)
+    (data / "file").unlink()
+    pool.add_snapshot(data, "data", "1")
+    assert len({stream_of(pool, VolumeSnapshot(volume="data", id="1")) for _ in range(25)}) == 1
+
+
 def test_a_path_that_is_too_long(pools: tuple[Pool, Pool]) -> None:
     """The error does not blame the disk."""
     data = new_data(pools[0])

@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import shutil
 import subprocess
 from compression import zstd
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
+from orch_agent.volumes.btrfs.stream_commands import commands, with_setuid_bits
 from orch_agent.volumes.messages import Send
 from orch_kernel.descriptors import memfd_create
 from orch_proto import defaults
@@ -21,16 +22,20 @@ _ERRORS_BYTES: Final = 500
 
 def _send(request: Send, _agent: AgentChannel) -> Done:
     errors = memfd_create("errors")
+    parent = ["-p", request.parent] if request.parent else []
+    arguments = [request.program, "--quiet", "send", *parent, request.snapshot]
     with (
         open(1, "wb") as output,
-        subprocess.Popen(request.command, bufsize=0, stdout=subprocess.PIPE, stderr=errors, env={}) as program,
+        subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=errors, env={}) as program,
     ):
         assert program.stdout is not None
         for pipe in (program.stdout, output):
             with suppress(OSError):
                 fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, defaults.MIB)
-        with zstd.open(output, "wb", level=1) as compressed:
-            shutil.copyfileobj(program.stdout, compressed, defaults.RELAY_CHUNK_BYTES)
+        # The stream is incomplete if btrfs send fails, and its error is reported below.
+        with zstd.open(output, "wb", level=1) as compressed, suppress(HelperError):
+            compressed.writelines(with_setuid_bits(commands(program.stdout.read), Path(request.snapshot)))
+            program.wait()  # Even after its last command, btrfs send would get SIGPIPE if its pipe were closed.
     if not program.returncode:
         return Done()
     start = max(os.fstat(errors).st_size - _ERRORS_BYTES, 0)

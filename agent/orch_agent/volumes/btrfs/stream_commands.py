@@ -1,9 +1,12 @@
-"""Splits a ``btrfs send`` stream into its commands, and works around how ``btrfs receive`` handles default ACLs."""
+"""Splits a ``btrfs send`` stream into its commands, and works around faults with default ACLs and setuid bits."""
 
 from __future__ import annotations
 
+import os
+import stat
 import struct
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Final
 
 from orch_support.helper_protocol import HelperError
@@ -17,11 +20,18 @@ _NEW_SUBVOLUME: Final = (1, 2)
 _CHANGES: Final = range(3, 21)
 _SET_XATTR: Final = 13
 _REMOVE_XATTR: Final = 14
+_CHMOD: Final = 18
+_CHOWN: Final = 19
+_UTIMES: Final = 20
 _END: Final = 21
 _ATTRIBUTE: Final = struct.Struct("<HH")  # type, length
+_MODE: Final = 5
+_CTIME: Final = 9
+_MTIME: Final = 10
 _XATTR_NAME: Final = 13
 _XATTR_DATA: Final = 14
 _PATH: Final = 15
+_TIME: Final = struct.Struct("<qI")  # seconds, nanoseconds
 _CRC32C_POLYNOMIAL: Final = 0x82F63B78
 
 DEFAULT_ACL: Final = "system.posix_acl_default"
@@ -86,6 +96,43 @@ def with_default_acl_last(stream: Iterator[bytes], inherited: bytes | None) -> I
         if kind == _END and last:
             yield last
         yield command
+
+
+def with_setuid_bits(stream: Iterator[bytes], snapshot: Path) -> Iterator[bytes]:
+    """Adds a chmod to a btrfs stream for each setuid or setgid file that gets a new owner.
+
+    The receiver's chown clears these bits, and ``btrfs send`` repeats a file's mode only if the mode has changed.
+    The stream sets each file's owner, mode and times in that order.
+
+    Args:
+        stream: the header and commands, as `commands` yields them.
+        snapshot: the directory of the snapshot that is being sent.
+    """
+    yield next(stream)  # the stream's header
+    lacks_chmod = False
+    for command in stream:
+        _, kind = _COMMAND.unpack_from(command)
+        if kind == _UTIMES and lacks_chmod:
+            attributes = _attributes(command)
+            mode = _mode_in_snapshot(snapshot, attributes)
+            if stat.S_ISREG(mode) and mode & (stat.S_ISUID | stat.S_ISGID):
+                yield _command(_CHMOD, {_PATH: attributes[_PATH], _MODE: struct.pack("<Q", stat.S_IMODE(mode))})
+        if kind in (_CHOWN, _CHMOD, _UTIMES):
+            lacks_chmod = kind == _CHOWN
+        yield command
+
+
+def _mode_in_snapshot(snapshot: Path, utimes: dict[int, bytes]) -> int:
+    """Returns the mode of the file whose times a command sets, or 0 if the snapshot has that file under another path.
+
+    The stream may rename the file's directory later. The path then names no file, or a file with other times.
+    """
+    try:
+        found = (snapshot / os.fsdecode(utimes[_PATH])).lstat()
+    except OSError:
+        return 0
+    times = [_TIME.pack(*divmod(time_ns, 10**9)) for time_ns in (found.st_ctime_ns, found.st_mtime_ns)]
+    return found.st_mode if times == [utimes[_CTIME], utimes[_MTIME]] else 0
 
 
 def _attributes(command: bytes) -> dict[int, bytes]:

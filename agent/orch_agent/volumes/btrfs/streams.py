@@ -42,7 +42,7 @@ async def send(pool: Pool, snapshot: VolumeSnapshot, write: Callable[[bytes], Aw
     Raises:
         VolumeError: btrfs cannot read the snapshot or its parent.
     """
-    request = Send(await asyncio.to_thread(_send_command, pool, snapshot))
+    request = await asyncio.to_thread(_send_request, pool, snapshot)
     name = "the helper that sends the snapshot"
     async with start_helper(SEND_HELPER, request, name=name, owner=CLUSTER, timeout_s=STREAM_TIMEOUT_S) as helper:
         while data := await helper.read(defaults.RELAY_CHUNK_BYTES):
@@ -99,9 +99,9 @@ def _program() -> str:
     return os.path.realpath(shutil.which("btrfs", path=PROGRAM_PATH) or "/usr/bin/btrfs")
 
 
-def _send_command(pool: Pool, snapshot: VolumeSnapshot) -> list[str]:
-    parent = ["-p", str(pool.snapshot_path(snapshot.volume, snapshot.parent_id))] if snapshot.parent_id else []
-    return [_program(), "--quiet", "send", *parent, str(pool.snapshot_path(snapshot.volume, snapshot.id))]
+def _send_request(pool: Pool, snapshot: VolumeSnapshot) -> Send:
+    parent = str(pool.snapshot_path(snapshot.volume, snapshot.parent_id)) if snapshot.parent_id else ""
+    return Send(_program(), str(pool.snapshot_path(snapshot.volume, snapshot.id)), parent)
 
 
 def _receive_request(pool: Pool, snapshot: VolumeSnapshot, staging: Path) -> Receive:
