@@ -175,6 +175,20 @@ async def test_a_node_that_was_down_makes_up_one_backup(harness: Harness) -> Non
 
 
 @with_target
+async def test_a_backup_is_retried_as_soon_as_its_node_is_back(harness: Harness) -> None:
+    """Otherwise, the status would go on saying that the node is down."""
+    await harness.protect(cron="@daily")
+    harness.cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S)
+    with pytest.raises(FailedPrecondition, match="node node2 is down"):
+        await harness.run()
+    assert harness.record().failure.why == "node node2 is down"
+    harness.cluster.agents[2].connected = True
+    await asyncio.sleep(20)
+    assert not await harness.troubled()
+
+
+@with_target
 async def test_a_backup_outlasts_its_client_but_not_its_copy(harness: Harness) -> None:
     """What was read while a restore replaced the copy never becomes the newest backup."""
     await harness.protect()

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable
 
 from orch_manager.errors import translate_errors
 from orch_manager.state.owners import owner_by_name
+from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import policy_of, settings_of
-from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, copy_on, forget, has_current_copy
+from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, copy_on, forget, has_current_copy, usable_copies
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -19,7 +20,7 @@ from orch_manager.volumes.backups import schedule
 from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, volume_of
 from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, BackupSettings, SavedBackup
-from orch_proto.objects_pb2 import Volume, VolumeCopy
+from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -35,6 +36,12 @@ def put(transaction: Transaction, record: BackupRecord) -> None:
         transaction.create(record)
     elif stored != record:
         transaction.update(record)
+
+
+def is_node_down(reader: StoreReader, repository: str) -> bool:
+    """Returns whether a repository belongs to a volume whose node is down."""
+    copies = usable_copies(reader, volume_of(repository))
+    return any(not node_is_up(reader.get(Node, copy.node_id)) for copy in copies)
 
 
 def record_removal(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:

@@ -12,7 +12,6 @@ from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
 from orch_manager.relay.reader import report_nothing
-from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import settings_of
 from orch_manager.state.volumes.copies import usable_copies
 from orch_manager.store.changes import Event
@@ -126,11 +125,9 @@ class BackupRunner:
 
     def _must_wait(self, record: BackupRecord) -> bool:
         """Returns whether a due backup must wait, because its volume is locked or its node is known to be down."""
-        for copy in usable_copies(self._store, volume_of(record.id)):
-            is_down = not node_is_up(self._store.get(Node, copy.node_id))
-            if copy.HasField("lock") or (is_down and record.HasField("failure")):
-                return True
-        return False
+        if record.HasField("failure") and records.is_node_down(self._store, record.id):
+            return True
+        return any(copy.HasField("lock") for copy in usable_copies(self._store, volume_of(record.id)))
 
     async def _save(self, repository: str) -> None:
         try:

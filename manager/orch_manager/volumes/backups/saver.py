@@ -416,6 +416,8 @@ def _set_failure(repositories: Sequence[str], error: StepFailed, transaction: Tr
     for name in repositories:
         record = schedule.failed(record_of(transaction, name), error.why, error.advice, transaction.now_unix_ms)
         record.failure.code = error.cause
+        if records.is_node_down(transaction, name):  # The runner waits for the node, and then needs no backoff.
+            record = schedule.due_now(record, transaction.now_unix_ms)
         records.put(transaction, record)
 
 
