@@ -15,14 +15,16 @@ from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
-from orch_docker.filters import filter_keys
+from orch_docker.filters import Filters, filter_keys
 from orch_model.enums import enum_word
 from orch_model.events import EVENT_FILTERS, describe_event
 from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_DETAIL, AuditRecord, ClusterEvent, EventLevel
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
 from orch_support.clock import now_unix_ms
 
-_AUDIT_FILTERS: Final = filter_keys("caller", "address", "action", "method", "object", "decision", "outcome")
+#: Each of these filters looks for its value anywhere in the record's field of the same name.
+_FIELD_FILTERS: Final = ("caller", "address", "action", "method", "object", "decision", "outcome")
+_AUDIT_FILTERS: Final = filter_keys("user", *_FIELD_FILTERS)
 _OUTCOMES: Final = {"OK": "done", "STARTED": "started", "CANCELLED": "cancelled"}
 
 
@@ -138,9 +140,16 @@ async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int, unt
         ):
             is_complete = not page.missing_managers
             for record in page.records:
-                if all(_contains(getattr(record, key), filters.values(key)) for key in _AUDIT_FILTERS):
+                if _matches(record, filters):
                     print(_as_text(record) if arguments.format == "text" else render(_fields(record)), flush=True)
     return EXIT_OK if is_complete else EXIT_ERROR
+
+
+def _matches(record: AuditRecord, filters: Filters) -> bool:
+    """Returns whether an audit record passes all filters. Unlike ``caller``, ``user`` must match a whole name."""
+    if not _contains(record.caller, [f"user {name} (" for name in filters.values("user")]):
+        return False
+    return all(_contains(getattr(record, key), filters.values(key)) for key in _FIELD_FILTERS)
 
 
 def _contains(text: str, wanted: list[str]) -> bool:

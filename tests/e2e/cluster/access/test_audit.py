@@ -72,7 +72,9 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
         "deploy", "--stack", "shop", healthy_cluster.file(web("deploy: {replicas: 2}"))
     )
     assert "privileged" in refusal("deploy", "--stack", "shop", healthy_cluster.file(web("privileged: true")))
-    read, _, quota, permissions = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
+    read, _, quota, permissions = records(healthy_cluster, "user=dave", "decision=denied", node=other)
+    assert records(healthy_cluster, "caller=dav", node=other)
+    assert not records(healthy_cluster, "user=dav", node=other)
     assert read["manager"] == quota["via"] != quota["manager"]
     assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""
     assert permissions["privileges"] == ["privileged"]
