@@ -7,8 +7,11 @@ There, `standby: 2s` is valid. Pass further defaults by name: `standby_playgroun
 
 from __future__ import annotations
 
+import atexit
 import os
+import shutil
 import sysconfig
+import tempfile
 import time
 import venv
 from collections.abc import Iterator
@@ -22,8 +25,14 @@ from support.cluster.shared_playgrounds import build_test_image, running_playgro
 SHORT_DEFAULTS = {"STANDBY_MIN_PERIOD_MS": 1000, "STANDBY_RETRY_MS": 1000}
 
 
-def install_with_defaults(home: Path, **defaults: int) -> Path:
-    """Creates an environment in which this checkout has other defaults. Returns its `orch`."""
+def install_with_defaults(**defaults: int) -> Path:
+    """Creates an environment in which this checkout has other defaults. Returns its `orch`.
+
+    The environment is outside pytest's private directories. Otherwise, the managers would have to run as root.
+    """
+    home = Path(tempfile.mkdtemp(prefix="orch-defaults-"))
+    atexit.register(shutil.rmtree, home, ignore_errors=True)
+    home.chmod(0o755)
     venv.create(home, symlinks=True)
     for name in ("orch", "orchd"):
         script = home / "bin" / name
@@ -43,7 +52,7 @@ def standby_playground(
 ) -> Iterator[Playground]:
     """Runs a playground that accepts short periods, and has the image `test:1`. `options` are those of `up`."""
     playground = Playground(f"standby-{os.getpid()}", unique_subnet(5), folder, managers=managers, workers=workers)
-    playground.program = install_with_defaults(folder / "python", **SHORT_DEFAULTS | defaults)
+    playground.program = install_with_defaults(**SHORT_DEFAULTS | defaults)
     with running_playground(playground, *options):
         build_test_image(playground, Path(busybox))
         yield playground

@@ -120,7 +120,7 @@ def test_routine_trouble_causes_no_failover_and_silences_no_task(tmp_path: Path,
         ages_s = stack.enter_context(lease_ages(playground))
         upgrade = hosts.upgrade()
         assert not upgrade.status, upgrade
-        playground.program = install_with_defaults(tmp_path / "python", **SHORT_DEFAULTS)
+        playground.program = install_with_defaults(**SHORT_DEFAULTS)
         stack.enter_context(overloaded(worker.state_dir))
         end_s = time.monotonic() + 60 * MINUTES
         for trouble in itertools.takewhile(lambda _: time.monotonic() < end_s, itertools.cycle(TROUBLES)):

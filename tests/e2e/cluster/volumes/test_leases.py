@@ -120,7 +120,7 @@ def test_a_lease_comes_back_after_a_migration_and_ends_on_etcd(tmp_path: Path, b
     playground = Playground(
         f"leases-{os.getpid()}", unique_subnet(5), tmp_path, 3, datastore="embedded", with_etcd=True
     )
-    playground.program = install_with_defaults(tmp_path / "python", **SHORT_DEFAULTS | SHORT_LEASE)
+    playground.program = install_with_defaults(**SHORT_DEFAULTS | SHORT_LEASE)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         playground.deploy("ledger", STACK.replace("PERIOD", "3s"), limit_s=120)
