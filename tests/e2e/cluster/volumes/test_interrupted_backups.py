@@ -7,6 +7,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 
@@ -59,8 +60,8 @@ def volumes(cluster: Playground) -> Path:
     return cluster.node_layout(WORKER).state_dir / "volumes"
 
 
-def stop_at(cluster: Playground, step: str, node: int, task_pid: int) -> ProcessId:
-    """Stops the program in the middle of a step. It runs in short bursts, so that it cannot get past that."""
+def stop_at(cluster: Playground, step: str, node: int, task_pid: int) -> ProcessId | None:
+    """Stops the program in the middle of a step, by letting it run in short bursts. Returns None if it got past."""
     argument = {"saving": "backup", "forgetting": "forget", "state": "--stdin"}.get(step, COPIER)
     locks = cluster.folder / "target" / ("state" if step == "state" else "volumes/shop_data") / "locks"
 
@@ -80,7 +81,29 @@ def stop_at(cluster: Playground, step: str, node: int, task_pid: int) -> Process
             return program
         program.send(signal.SIGCONT)
         time.sleep(0.002)
-    pytest.fail(f"the program has ended before {step}")
+    return None
+
+
+@contextmanager
+def backup_stopped_at(
+    cluster: Playground, step: str, node: int, task_pid: int
+) -> Iterator[tuple[subprocess.Popen[str], ProcessId]]:
+    """Starts a backup, and yields its client and its stopped program.
+
+    On a busy machine, a burst can last longer than a short step. The backup then finishes, and another is started.
+    """
+    command = [str(ORCH), "--host", f"unix://{cluster.node.manager_socket}", "backup", "run"]
+    for _ in range(5):
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as client:
+            try:
+                if program := stop_at(cluster, step, node, task_pid):
+                    yield client, program
+                    return
+                output, _ = client.communicate(timeout=120)
+                assert client.returncode == 0, output
+            finally:
+                client.kill()
+    pytest.fail(f"the program has always ended before {step}")
 
 
 def wait_until_writing(cluster: Playground) -> None:
@@ -94,25 +117,20 @@ def test_an_interrupted_backup_does_no_harm(cluster: Playground, step: str, vict
     """The database continues, the newest backup is whole, and the next one needs no manual repair."""
     (task,) = cluster.wait_running("shop_db", 1)
     node = MANAGER if step == "state" else WORKER
-    command = [str(ORCH), "--host", f"unix://{cluster.node.manager_socket}", "backup", "run"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as client:
-        try:
-            program = stop_at(cluster, step, node, task.status.container.pid)
-            if victim == "client":
-                client.kill()
-            elif victim == "program":
-                program.kill()
-            elif victim == "power":
-                cluster.power_off(node)
-            else:
-                cluster.kill(victim, MANAGER if victim == "manager" else node)
-            if victim != "power":
-                wait_until_writing(cluster)  # while orchd is still gone, or the program still hangs
-            program.send(signal.SIGCONT)
-            cluster.start()
-            output, _ = client.communicate(timeout=120)
-        finally:
+    with backup_stopped_at(cluster, step, node, task.status.container.pid) as (client, program):
+        if victim == "client":
             client.kill()
+        elif victim == "program":
+            program.kill()
+        elif victim == "power":
+            cluster.power_off(node)
+        else:
+            cluster.kill(victim, MANAGER if victim == "manager" else node)
+        if victim != "power":
+            wait_until_writing(cluster)  # while orchd is still gone, or the program still hangs
+        program.send(signal.SIGCONT)
+        cluster.start()
+        output, _ = client.communicate(timeout=120)
     assert "Traceback" not in output
     wait_for(lambda: not program.is_alive(), "the program to end", 60)
     wait_for(lambda: not cluster.orch("volume", "ls", "--node", "node-2", ok=False).status, "the worker", 90)
