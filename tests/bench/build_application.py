@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import re
 import shutil
 import subprocess
@@ -67,7 +68,11 @@ def make_base(path: Path) -> None:
     extensions = [file for root in (library, *map(_location, _DEPENDENCIES)) for file in root.rglob("*.so")]
     linked = subprocess.run(["ldd", python, *extensions], capture_output=True, text=True, check=False).stdout
     with tarfile.open(path, "w", dereference=True) as archive:
-        archive.add(python, "usr/bin/python3")
+        # The interpreter keeps its path, because it may find its libraries relative to that.
+        link = tarfile.TarInfo("usr/bin/python3")
+        link.type, link.linkname = tarfile.SYMTYPE, str(python)
+        archive.addfile(link)
+        archive.add(python)
         archive.add(library)
-        for name in sorted(set(re.findall(r"(/\S+) \(0x", linked))):
+        for name in sorted({os.path.normpath(name) for name in re.findall(r"(/\S+) \(0x", linked)}):
             archive.add(name)
