@@ -126,13 +126,11 @@ class MountRequest(Message, frozen=True):
 
 
 class Send(Message, frozen=True):
-    """Asks the helper to run ``btrfs send``, and to write the compressed stream to standard output."""
+    """Asks the helper to run a ``btrfs send`` command, and to write the compressed stream to standard output."""
 
-    program: str
-    #: The directory of the snapshot to send.
+    command: list[str]
+    #: The directory of the snapshot that the command sends.
     snapshot: str
-    #: The directory of the snapshot that the receiver already has, or "" to send everything.
-    parent: str
 
 
 class Receive(Message, frozen=True):

@@ -31,11 +31,16 @@ INVALID = {
     "unknown kind": b'{"type": "Failure", "kind": "OK", "message": ""}\n',
 }
 SLEEP = "exec /bin/sleep 500"
+#: Prints the header of a btrfs stream and its first command, and then writes of 4,096 random bytes each.
+ENDLESS_STREAM = r"""
+printf 'btrfs-stream\0\1\0\0\0\0\0\0\0\1\0\0\0\0\0'
+while printf '\0\20\0\0\17\0\0\0\0\0'; do /usr/bin/head -c 4096 /dev/urandom; done
+"""
 
 
 def shell(script: str, *, timeout_s: float = 60, is_periodic: bool = False) -> AbstractAsyncContextManager[Helper]:
     """Starts the helper of `btrfs send`, which runs any command and compresses its output."""
-    request = Send(["/bin/sh", "-c", script])
+    request = Send(["/bin/sh", "-c", script], "/")
     return start_helper(SEND_HELPER, request, name="it", owner=Owner(), timeout_s=timeout_s, is_periodic=is_periodic)
 
 
@@ -134,7 +139,7 @@ def test_a_helper_whose_output_nobody_reads_is_stopped() -> None:
     """The deadline also holds while the agent waits for a client, but not while it is suspended."""
 
     async def scenario() -> None:
-        async with shell("exec /bin/cat /dev/urandom", timeout_s=0.05) as helper:
+        async with shell(ENDLESS_STREAM, timeout_s=0.05) as helper:
             with helper.without_deadline():
                 _, command = await started(helper)
                 await asyncio.sleep(0.1)
@@ -148,7 +153,7 @@ def test_an_abandoned_helper_ends_with_its_programs() -> None:
     """A client that disconnects during a large copy leaves no process and no descriptor."""
 
     async def scenario() -> None:
-        async with shell("/bin/cat /dev/urandom; true") as helper:
+        async with shell(ENDLESS_STREAM) as helper:
             _, command = await started(helper)
             assert await helper.read(1)
         assert is_gone(helper.pid)
@@ -200,7 +205,7 @@ import asyncio, sys
 from orch_agent.helpers.owners import CLUSTER
 from orch_agent.helpers.process import call_helper
 from orch_agent.volumes.messages import SEND_HELPER, Send
-asyncio.run(call_helper(SEND_HELPER, Send(["/bin/sleep", "500"]), Send, name="it", owner=CLUSTER))
+asyncio.run(call_helper(SEND_HELPER, Send(["/bin/sleep", "500"], "/"), Send, name="it", owner=CLUSTER))
 """
 
 

@@ -22,11 +22,9 @@ _ERRORS_BYTES: Final = 500
 
 def _send(request: Send, _agent: AgentChannel) -> Done:
     errors = memfd_create("errors")
-    parent = ["-p", request.parent] if request.parent else []
-    arguments = [request.program, "--quiet", "send", *parent, request.snapshot]
     with (
         open(1, "wb") as output,
-        subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=errors, env={}) as program,
+        subprocess.Popen(request.command, stdout=subprocess.PIPE, stderr=errors, env={}) as program,
     ):
         assert program.stdout is not None
         for pipe in (program.stdout, output):

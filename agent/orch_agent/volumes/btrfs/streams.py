@@ -100,8 +100,9 @@ def _program() -> str:
 
 
 def _send_request(pool: Pool, snapshot: VolumeSnapshot) -> Send:
-    parent = str(pool.snapshot_path(snapshot.volume, snapshot.parent_id)) if snapshot.parent_id else ""
-    return Send(_program(), str(pool.snapshot_path(snapshot.volume, snapshot.id)), parent)
+    parent = ["-p", str(pool.snapshot_path(snapshot.volume, snapshot.parent_id))] if snapshot.parent_id else []
+    path = str(pool.snapshot_path(snapshot.volume, snapshot.id))
+    return Send([_program(), "--quiet", "send", *parent, path], path)
 
 
 def _receive_request(pool: Pool, snapshot: VolumeSnapshot, staging: Path) -> Receive:
