@@ -454,6 +454,8 @@ class Manager:
             if change.is_leader and await self._takeover.prepare(change.term):
                 _log.info("leader.started", term=change.term)
                 self.leader_services.start()
+                # Otherwise, the calls that have waited for a leader would not wait for the nodes to attach.
+                await self.leader_services.wait_started()
                 self.leader.changed(is_local=True)
         # This raises the error that stopped the datastore, which determines the exit status.
         await self.store.datastore.wait_stopped()

@@ -11,6 +11,7 @@ import pytest
 
 from orch_agent.daemon.certificate_renewal import join
 from orch_proto import defaults
+from orch_proto.control_pb2 import CallNodesRequest
 from orch_proto.dispatcher_pb2 import AgentMessage
 from orch_proto.dispatcher_pb2_grpc import DispatcherStub
 from orch_proto.specs_pb2 import NodeRole
@@ -73,6 +74,45 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: 
             assert {"before", "after"} <= await other.names()
             await leader.start()
             await until(lambda: _has(leader, {"before", "after"}), "the old leader follows")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.slow
+def test_a_call_during_an_election_waits_for_its_node(tmp_path: Path) -> None:
+    """The call has waited for a leader on the manager that wins, where the node attaches only afterwards."""
+
+    async def list_volumes(manager: ManagerNode, node_id: str) -> str:
+        async with manager.control() as stub:
+            response = await stub.CallNodes(CallNodesRequest(node=node_id, call={"volume_list": {}}), timeout=30)
+        return response.answers[0].result.error.message
+
+    async def scenario() -> None:
+        async with managers(tmp_path, 3) as cluster:
+            leader, root_ca = await cluster.leader(), cluster.trust.root_ca
+            token = JoinToken(root_ca.certificate_digest, root_ca.join_tokens.worker).to_text()
+            worker = (await join(leader.address, token, hostname="worker")).identity
+            opening = AgentMessage(open={"node_id": worker.name})
+            async with manager_channel(leader.address, worker) as channel:
+                session = DispatcherStub(channel).Attach()
+                await session.write(opening)
+                assert (await session.read()).HasField("opened")
+                await leader.write("after-attaching")
+                await leader.stop(signal.SIGKILL)
+            calls = asyncio.gather(*(list_volumes(manager, worker.name) for manager in cluster.alive()))
+            async with manager_channel((await cluster.leader()).address, worker) as channel:
+                session = DispatcherStub(channel).Attach()
+                await session.write(opening)
+
+                async def answer() -> None:
+                    while message := await session.read():
+                        if message.HasField("call"):
+                            result = {"call_id": message.call.call_id, "volume_list": {}}
+                            await session.write(AgentMessage(call_result=result))
+
+                answering = asyncio.create_task(answer())
+                assert await calls == ["", ""]
+                answering.cancel()
 
     asyncio.run(scenario())
 
