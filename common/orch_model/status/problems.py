@@ -312,7 +312,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
     causes: dict[str, ClusterProblem] = {}
     for problem in roots_first:
         causes.setdefault(problem.stack, problem)
-    for stack in snapshot.stacks.values():
+    for stack in snapshot.examined_stacks:
         if stack.pending_delete:
             continue
         name = stack.annotations.name

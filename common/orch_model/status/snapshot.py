@@ -47,14 +47,27 @@ class Snapshot:
     focus: str = ""
 
     @cached_property
-    def examined_services(self) -> Sequence[Service]:
-        """The services whose problems must be found, which are all services unless there is a `focus`.
+    def examined_stacks(self) -> Sequence[Stack]:
+        """The stacks whose problems must be found, which are all stacks unless there is a `focus`."""
+        if not self.focus:
+            return list(self.stacks.values())
+        return [self.stacks[key] for key, name in self._stack_names.items() if name in self._stacks_in_focus]
 
-        A stack's problems can be caused by another stack if it depends on a service there, or shares a certificate's
-        host with it. Such stacks are examined too, and so are the stacks on which they rely in turn.
-        """
+    @cached_property
+    def examined_services(self) -> Sequence[Service]:
+        """The services whose problems must be found, which are all services unless there is a `focus`."""
         if not self.focus:
             return list(self.services.values())
+        ids = {each.id for stack in self._stacks_in_focus for each in self.services_by_stack.get(stack, ())}
+        return [each for key, each in self.services.items() if key in ids]
+
+    @cached_property
+    def _stacks_in_focus(self) -> set[str]:
+        """The names of the stack `focus` and of the stacks that may cause its problems.
+
+        A stack's problems can be caused by another stack if it depends on a service there, or shares a certificate's
+        host with it. The same goes for that stack's problems in turn.
+        """
         stacks = {self.focus}
         while True:
             members = [each for stack in stacks for each in self.services_by_stack.get(stack, ())]
@@ -68,9 +81,12 @@ class Snapshot:
                 or (each.certificates and any(status.host in hosts for status in each.certificates))
             }
             if related <= stacks:
-                ids = {each.id for each in members}
-                return [each for key, each in self.services.items() if key in ids]
+                return stacks
             stacks |= related
+
+    @cached_property
+    def _stack_names(self) -> Mapping[str, str]:
+        return {key: stack.annotations.name for key, stack in self.stacks.items()}
 
     @cached_property
     def service_names(self) -> frozenset[str]:
@@ -195,8 +211,7 @@ class Snapshot:
 
     def stack_name(self, service: Service) -> str:
         """Returns the name of a service's stack, or an empty string."""
-        stack = self.stacks.get(service.stack_id)
-        return stack.annotations.name if stack else service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
+        return self._stack_names.get(service.stack_id) or service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
 
     def task_name(self, task: Task) -> str:
         """Returns a name such as ``shop_web.2``. A global task has the name of its service, without its node's ID."""

@@ -73,7 +73,8 @@ class Census:
         """Returns how many of the cluster's tasks are in each observed state, by the state's name."""
         total: Counter[str] = Counter()
         for each in self.by_service().values():
-            total.update(each.by_state)
+            for state, count in each.by_state.items():  # `Counter.update` is much slower
+                total[state] += count
         return total
 
 

@@ -93,3 +93,4 @@ def test_unrelated_stacks_are_not_examined() -> None:
     stacks = {name: Stack(id=name, annotations={"name": name}) for name in STACKS}
     snapshot = Snapshot(NOW, stacks=stacks, services=services, focus="a")
     assert [each.id for each in snapshot.examined_services] == ["a_web", "a_db", "b_web", "b_db"]
+    assert [each.id for each in snapshot.examined_stacks] == ["a", "b"]
