@@ -65,6 +65,7 @@ def pretend(platform: str) -> None:
     for module, names in [*_ONLY_LINUX.items(), *(_ONLY_UNIX.items() if is_windows else ())]:
         for name in names.split():
             vars(module).pop(name, None)
+    os.process_cpu_count = os.cpu_count  # what `os` chooses on import if there is no `sched_getaffinity`
     for name in ("uvloop", *(_UNIX_MODULES if is_windows else ())):
         sys.modules[name] = None
     if is_windows:

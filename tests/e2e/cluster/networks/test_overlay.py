@@ -459,7 +459,13 @@ def test_the_doctor_locates_faults(three: Playground) -> None:
         for namespace in namespaces:
             subprocess.run(["nsenter", f"--net={namespace}", "--", "nft", "delete table ip fault"], check=True)
     names = {node.number: node.hostname for node in three.nodes}
-    assert found == {"names": [names[3]], "port": [names[2], names[3]], "egress": [names[2]], "overlay": [names[3]]}
+    assert found == {
+        "port": [names[2], names[3]],
+        "egress": [names[2]],
+        "ports": [names[2]],  # The same rule drops the answers of its published ports.
+        "names": [names[3]],
+        "overlay": [names[3]],
+    }
     three.partition(f"{names[2]}|{names[3]}")
     try:
         assert doctor_findings(three) == {"path": [names[2], names[3]]}

@@ -35,6 +35,7 @@ for line in sys.stdin:
             daemon = os.environ["AFTER"]
             subprocess.run(os.environ["MEANWHILE"], shell=True, check=True, input=b"", capture_output=True)
         print("distribution=debian", "release=12", "like=", "lacks=", "installed=", "hostname=liar", sep="\\n")
+        print("architecture=amd64")
         print(f"time={time.time():.0f}", f"free={os.environ['FREE']}", f"daemon={daemon}", sep="\\n")
         print("/proc/self/cgroup=" + base64.b64encode(b"1:memory:/").decode())
         print("manager=0" * ("echo manager=" in script), f"{mark} 0", sep="\\n", flush=True)
