@@ -101,11 +101,13 @@ def test_the_cluster_ports_open_only_to_nodes(tmp_path: Path) -> None:
 
 def fake_ssh(playground: Playground, host: Host) -> None:
     """Puts an `ssh` on PATH that logs in to one host, on which orch seems to be installed."""
-    orch = playground.folder / "installed-orch"
+    orch = playground.folder / "installed/orch"
+    orch.parent.mkdir()
     orch.write_text(f'#!/bin/sh\nshift 2\nexec {ORCH} --host unix://{host.node.manager_socket} "$@"\n')
-    login = f"mount -t tmpfs opt /opt; install -D {orch} /opt/bin/orch; PATH=/opt/bin:$PATH exec sh"
+    orch.chmod(0o755)
+    login = f"PATH={orch.parent}:$PATH exec sh"
     ssh = playground.folder / "bin/ssh"
-    ssh.write_text(f"#!/bin/sh\nexec nsenter --net={host.node.namespace_path} unshare --mount sh -ec '{login}'\n")
+    ssh.write_text(f"#!/bin/sh\nexec nsenter --net={host.node.namespace_path} sh -c '{login}'\n")
     ssh.chmod(0o755)
 
 
