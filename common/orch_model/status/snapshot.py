@@ -51,7 +51,7 @@ class Snapshot:
         """The stacks whose problems must be found, which are all stacks unless there is a `focus`."""
         if not self.focus:
             return list(self.stacks.values())
-        return [self.stacks[key] for key, name in self._stack_names.items() if name in self._stacks_in_focus]
+        return [each for each in self.stacks.values() if each.annotations.name in self._stacks_in_focus]
 
     @cached_property
     def examined_services(self) -> Sequence[Service]:
@@ -83,10 +83,6 @@ class Snapshot:
             if related <= stacks:
                 return stacks
             stacks |= related
-
-    @cached_property
-    def _stack_names(self) -> Mapping[str, str]:
-        return {key: stack.annotations.name for key, stack in self.stacks.items()}
 
     @cached_property
     def service_names(self) -> frozenset[str]:
@@ -211,7 +207,8 @@ class Snapshot:
 
     def stack_name(self, service: Service) -> str:
         """Returns the name of a service's stack, or an empty string."""
-        return self._stack_names.get(service.stack_id) or service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
+        stack = self.stacks.get(service.stack_id)
+        return stack.annotations.name if stack else service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
 
     def task_name(self, task: Task) -> str:
         """Returns a name such as ``shop_web.2``. A global task has the name of its service, without its node's ID."""

@@ -73,8 +73,7 @@ class Census:
         """Returns how many of the cluster's tasks are in each observed state, by the state's name."""
         total: Counter[str] = Counter()
         for each in self.by_service().values():
-            for state, count in each.by_state.items():  # `Counter.update` is much slower
-                total[state] += count
+            total.update(each.by_state)
         return total
 
 
