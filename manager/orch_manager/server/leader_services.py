@@ -95,7 +95,7 @@ class LeaderServices:
             await asyncio.gather(task, return_exceptions=True)
 
     async def wait_started(self) -> None:
-        """Waits briefly for the dispatcher to start. Until then, it rejects agents and does not wait for any."""
+        """Waits briefly for the dispatcher to start, because neither agents nor calls to nodes are served before."""
         for _ in range(_SETTLE_POLLS):
             if self._registry.is_leader:
                 return
