@@ -100,6 +100,7 @@ def test_a_call_during_an_election_waits_for_its_node(tmp_path: Path) -> None:
                 await leader.write("after-attaching")
                 await leader.stop(signal.SIGKILL)
             calls = asyncio.gather(*(list_volumes(manager, worker.name) for manager in cluster.alive()))
+            await cluster.alive()[0].write("after-the-election")  # The new leader now accepts sessions.
             async with manager_channel((await cluster.leader()).address, worker) as channel:
                 session = DispatcherStub(channel).Attach()
                 await session.write(opening)
