@@ -61,6 +61,7 @@ def _hide_proc(event: str, arguments: tuple[object, ...]) -> None:
 
 def pretend(platform: str) -> None:
     sysconfig.get_config_vars()
+    asyncio.new_event_loop().close()  # The first loop chooses asyncio's platform code.
     is_windows = platform == "win32"
     for module, names in [*_ONLY_LINUX.items(), *(_ONLY_UNIX.items() if is_windows else ())]:
         for name in names.split():
