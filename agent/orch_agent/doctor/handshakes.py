@@ -28,6 +28,10 @@ _HOPS_TO_ROUTER: Final = 2
 #: The kernel sends each host about one ICMP error per second, after a short burst.
 _ICMP_INTERVAL_S: Final = 1.1
 _DATAGRAM_TRIES: Final = 2
+#: If a third of a service's tasks can be reached, all of these handshakes miss them in one of 650 checks.
+_REPETITIONS: Final = 16
+#: So many handshakes need no time for a retransmission.
+_REPETITION_TIMEOUT_S: Final = 0.5
 
 
 class Answer(Enum):
@@ -45,7 +49,22 @@ def tcp_handshakes(targets: Collection[Target], timeout_s: float, *, mark: int =
 
     The packets get the packet mark `mark`, which needs CAP_NET_ADMIN unless it is 0.
     """
-    answers = dict.fromkeys(targets, Answer.NONE)
+    return dict.fromkeys(targets, Answer.NONE) | dict(_answered_handshakes(targets, timeout_s, mark))
+
+
+def repeat_handshakes(targets: Collection[Target], *, mark: int = 0) -> dict[Target, Answer]:
+    """Tries each target many times at once, and returns the best answer of those that answer at all.
+
+    Each connection to a published port goes to a random task, which may be out of reach or may not listen yet. That
+    makes some handshakes fail, whereas a firewall makes all of them fail. `mark` is as in `tcp_handshakes`.
+    """
+    answers = _answered_handshakes(list(targets) * _REPETITIONS, _REPETITION_TIMEOUT_S, mark)
+    accepted = {target: answer for target, answer in answers if answer == Answer.ACCEPTED}
+    return dict(answers) | accepted
+
+
+def _answered_handshakes(targets: Collection[Target], timeout_s: float, mark: int) -> list[tuple[Target, Answer]]:
+    answers = []
     waiting: dict[int, tuple[Target, socket.socket]] = {}
     ready = select.poll()
     with ExitStack() as sockets:
@@ -61,7 +80,8 @@ def tcp_handshakes(targets: Collection[Target], timeout_s: float, *, mark: int =
                 error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                 ready.unregister(fd)
                 sock.close()
-                answers[target] = {0: Answer.ACCEPTED, errno.ECONNREFUSED: Answer.REFUSED}.get(error, Answer.NONE)
+                if error in (0, errno.ECONNREFUSED):
+                    answers.append((target, Answer.REFUSED if error else Answer.ACCEPTED))
     return answers
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.doctor import probe_host
-from orch_agent.doctor.handshakes import Answer, Target, reaches_router, tcp_handshakes
+from orch_agent.doctor.handshakes import Answer, Target, reaches_router, repeat_handshakes, tcp_handshakes
 from orch_agent.doctor.namespaces import run_inside
 from orch_agent.doctor.responder import PORT, Responder, listening_sockets
 from orch_agent.firewall.commands import opening_commands
@@ -119,10 +119,8 @@ async def _probe_tcp_ports(
     from_outside = await run_inside(outside, partial(tcp_handshakes, set(targets.values()), _TIMEOUT_S))
     failed = [target for target, answer in from_outside.items() if answer != Answer.ACCEPTED]
     from_node = await asyncio.to_thread(tcp_handshakes, failed, _TIMEOUT_S)
-    # The application may have begun to listen between the two probes, which is likely during a deploy.
-    refused = [target for target in failed if from_outside[target] == Answer.REFUSED]
-    if refused:
-        from_outside |= await run_inside(outside, partial(tcp_handshakes, refused, _TIMEOUT_S))
+    # This comes last, because the application may have begun to listen since the first probe, as during a deploy.
+    from_outside |= await run_inside(outside, partial(repeat_handshakes, failed))
     results = PortResults()
     for port, target in targets.items():
         if from_outside[target] == Answer.ACCEPTED:

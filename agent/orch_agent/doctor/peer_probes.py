@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from orch_agent.doctor import plan
-from orch_agent.doctor.handshakes import Answer, Target, tcp_handshakes
+from orch_agent.doctor.handshakes import Answer, Target, repeat_handshakes, tcp_handshakes
 from orch_agent.doctor.namespaces import run_inside
 from orch_agent.doctor.responder import PORT
 from orch_agent.doctor.temporary_network import TemporaryNetwork
@@ -79,6 +79,8 @@ async def probe_ports(peers: Sequence[Peer]) -> dict[Target, Answer]:
     targets = {target for peer in peers for target in (*_client_ports(peer), *_manager_ports(peer), _join_port(peer))}
     # Without the mark, a host that denies outgoing connections by default would blame its peers.
     answers = await asyncio.to_thread(tcp_handshakes, targets, _TIMEOUT_S, mark=limits.FIREWALL_MARK)
+    doubtful = [target for peer in peers for target in _client_ports(peer) if answers[target] != Answer.ACCEPTED]
+    answers |= await asyncio.to_thread(repeat_handshakes, doubtful, mark=limits.FIREWALL_MARK)
     failed = {target for target, answer in answers.items() if answer != Answer.ACCEPTED}
     for peer in peers:
         peer.result.blocked_ports.extend(port for host, port in _client_ports(peer) if (host, port) in failed)

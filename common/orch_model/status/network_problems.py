@@ -127,23 +127,12 @@ class _Complaint(NamedTuple):
         return replace(found, command=self.command)
 
 
-def _partitioned_nodes(examination: Examination) -> set[str]:
-    """Returns the IDs of the nodes that some other node cannot reach at all.
-
-    Probes of their ports prove nothing about a firewall, because a published port may lead to a task across the
-    partition.
-    """
-    return {target for _, target, probe in examination.probes() if _first_failure(probe) is _no_connectivity}
-
-
 def _complaints(examination: Examination) -> list[tuple[str, _Complaint]]:
     """Returns each finding that a node has reported about itself, with the node's ID."""
-    partitioned = _partitioned_nodes(examination)
     return [
         (node_id, _Complaint(each.subject, each.what, each.why, each.advice, each.command, each.note))
         for node_id, result in (*examination.opened.items(), *examination.probed.items())
         for each in result.findings
-        if each.subject != PORTS or node_id not in partitioned
     ]
 
 
@@ -158,11 +147,11 @@ def _local_findings(examination: Examination) -> list[Diagnosis]:
 def _unreachable_client_ports(examination: Examination) -> list[Diagnosis]:
     """Returns a finding for each node whose routes or published ports work on its host, but not from other nodes."""
     eligible = examination.in_overlay()
-    partitioned = _partitioned_nodes(examination)
     ports: dict[str, set[int]] = {}
     callers: dict[str, list[str]] = {}
     for source, target, probe in examination.probes():
-        if probe.blocked_ports and target in eligible and target not in partitioned:
+        # If no packet gets through at all, that has a finding of its own.
+        if probe.blocked_ports and target in eligible and _first_failure(probe) is not _no_connectivity:
             ports.setdefault(target, set()).update(probe.blocked_ports)
             callers.setdefault(target, []).append(examination.name(source))
     return [

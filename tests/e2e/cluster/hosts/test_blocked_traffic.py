@@ -30,6 +30,18 @@ services:
     deploy: {placement: {constraints: [node.hostname == node-1]}}
     x-orch: {listen_timeout: 0, routes: [{host: web.test, port: 80}]}
 """
+#: Only one of the two tasks listens. With a single port, a check would often reach that task by chance.
+HALF_LISTENING = """
+services:
+  web:
+    image: test:1
+    command: [sh, -c, 'test $$SLOT = 1 && exec httpd -f -p 80; sleep 1000']
+    environment: {SLOT: "{{.Task.Slot}}"}
+    ports: ["8090:80", "8091:80", "8092:80", "8093:80"]
+    stop_signal: KILL
+    deploy: {replicas: 2, placement: {constraints: [node.hostname == node-1]}}
+    x-orch: {listen_timeout: 0}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -109,6 +121,15 @@ def test_a_blocked_overlay_names_the_chain(pair: Playground) -> None:
     assert found.keys() == {"overlay on node-1 node-2"}
     assert "4789" in json.dumps(found)
     assert "chain guard of table inet fault on node-1" in json.dumps(found)
+
+
+def test_a_port_that_only_some_tasks_answer_is_not_blamed_on_a_firewall(pair: Playground) -> None:
+    """Each connection to a published port goes to a random task, which may be the one that does not answer."""
+    pair.deploy("half", HALF_LISTENING)
+    try:
+        assert findings(pair) == {}
+    finally:
+        pair.orch("stack", "rm", "half")
 
 
 def test_policy_routing_does_not_divert_the_probes(pair: Playground) -> None:

@@ -167,18 +167,6 @@ def test_ports_that_only_other_nodes_cannot_reach_are_blamed_on_their_node() -> 
     assert "80/tcp, 443/tcp" in finding.summary
 
 
-def test_ports_behind_a_partition_are_not_blamed_on_a_firewall() -> None:
-    """A node forwards the connections to its published ports to tasks on other nodes, which it may not reach."""
-    examination = healthy()
-    for source, target in (("a", "b"), ("b", "a")):
-        probe(examination, source, target).CopyFrom(PeerProbe(node_id=target))
-    for target in "bd":
-        probe(examination, "c", target).blocked_ports.append(8080)
-        examination.opened[target].findings.add(subject="ports", what="is closed")
-    found = [(each.subject, each.names) for each in diagnose(examination)]
-    assert sorted(found) == [("path", ("a", "b")), ("ports", ("d",)), ("unreachable-ports", ("d",))]
-
-
 def test_status_gets_only_blocked_traffic_and_one_problem_for_each_node() -> None:
     """Status leaves out notes and name servers, and does not merge what two nodes say about themselves."""
     examination = healthy()
