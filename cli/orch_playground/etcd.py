@@ -88,7 +88,12 @@ def create_certificates(layout: Layout) -> None:
     layout.etcd_certificates.mkdir(mode=0o700)
     for name, content in files.items():
         _write_private(layout.etcd_certificates / name, content)
-    with suppress(LookupError):  # If orch is installed on this host, the playground's managers run as its account.
+    share_client_certificate(layout)
+
+
+def share_client_certificate(layout: Layout) -> None:
+    """Lets the managers read etcd's client certificate. If orch is installed on this host, they run as its account."""
+    with suppress(LookupError):
         for name, mode in ((".", 0o750), ("ca.pem", 0o640), ("client.pem", 0o640), ("client-key.pem", 0o640)):
             shutil.chown(layout.etcd_certificates / name, group=MANAGER_USER)
             (layout.etcd_certificates / name).chmod(mode)

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from orch_cli.hosts import facts
+from orch_playground.etcd import share_client_certificate
 from support.cluster import playground_driver
 from support.cluster.playground_driver import ORCH, Playground, Result
 from support.paths import ROOT
@@ -104,6 +105,8 @@ class OldHosts:
             fail_on: the node whose installer fails.
             through: the manager to which the command connects.
         """
+        if self._playground.layout.etcd_certificates.exists():  # docs/guides/upgrade.md asks for this step.
+            share_client_certificate(self._playground.layout)
         path = f"{self._directory}:{os.environ['PATH']}"
         env = {"PATH": path, "INTERRUPT": "yes" if interrupt else "", "FAIL_ON": fail_on}
         destinations = [f"--ssh={node.hostname}={node.hostname}" for node in self._playground.nodes]
