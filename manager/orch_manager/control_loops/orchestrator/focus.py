@@ -32,7 +32,7 @@ from orch_manager.releases.revision_choice import is_paused_or_at_canaries
 from orch_manager.scheduling.filters import Requirements, meets_placement
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
-from orch_model.services.job_completions import JobSlot, SlotState, current_run
+from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import is_pod_release, sidecar_target
 from orch_model.services.rebalance_moves import is_moving
@@ -108,9 +108,8 @@ class Focus:
         self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
-        #: A job's slots that are at rest, but have failed permanently or more than once. The sample includes one of
-        #: them for the rollout status.
-        self._troubled: set[Slot] = set()
+        #: A job's slots that have failed permanently. The sample includes one of them for the rollout status.
+        self._failed: set[Slot] = set()
 
     @property
     def changed_count(self) -> int:
@@ -122,7 +121,7 @@ class Focus:
 
         Called when its task or node has changed.
         """
-        for group in (self._queued, self._done, self._troubled):
+        for group in (self._queued, self._done, self._failed):
             group.discard(slot)
         self._changed.add(slot)
 
@@ -134,7 +133,7 @@ class Focus:
         """
         sample = self._sort_changed(context, tasks_of)
         if is_job(context.service):
-            sample.update(_one_of(self._troubled, tasks_of))
+            sample.update(_one_of(self._failed, tasks_of))
             done = len(self._done) - len(self._done.intersection(sample))
             active = len(self._queued) - len(self._queued.intersection(sample))
             return replace(self._with_sample(context, sample, done=done), resting_active=active)
@@ -155,11 +154,8 @@ class Focus:
         for_job = is_job(context.service)
         for slot in changed:
             tasks = tasks_of(slot)
-            keeps_failing = False
             if for_job:
-                run = current_run(context.service, tasks).get(slot)
-                group = _group_in_job(slot, tasks, run, context)
-                keeps_failing = run is not None and run.task.restart_count > 1
+                group = _group_in_job(slot, tasks, context)
             else:
                 group = _group_in_service(slot, tasks, context, has_done=bool(self._done))
             if group is _Group.CHANGED:
@@ -170,8 +166,8 @@ class Focus:
                 self._queued.add(slot)
             elif group is _Group.DONE:
                 self._done.add(slot)
-            if group is _Group.FAILED or keeps_failing:
-                self._troubled.add(slot)
+            elif group is _Group.FAILED:
+                self._failed.add(slot)
         return unsettled
 
     def _first_queued(self, context: ServiceContext, tasks_of: _TasksOf) -> _Sample:
@@ -205,7 +201,7 @@ class Focus:
 
     def _with_sample(self, context: ServiceContext, sample: _Sample, *, done: int) -> ServiceContext:
         tasks = [task for slot in sorted(sample) for task in sample[slot]]
-        resting = self._queued.union(self._done, self._troubled)
+        resting = self._queued.union(self._done, self._failed)
         resting.difference_update(sample)
         nodes = context.nodes
         # Leave out the nodes of the omitted slots too, or those nodes would seem to need a task.
@@ -320,17 +316,19 @@ def _group_while_rolling(task: Task, history: Sequence[Task], context: ServiceCo
     return _Group.DONE if has_passed and not _is_in_delay(task, context) else _Group.CHANGED
 
 
-def _group_in_job(slot: Slot, tasks: Sequence[Task], run: JobSlot | None, context: ServiceContext) -> _Group:
+def _group_in_job(slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> _Group:
     live = _live(tasks)
     is_scaled_away = isinstance(slot, int) and slot > context.service.spec.mode.replicated_job.total_completions
     if is_scaled_away:
         return _Group.CHANGED if tasks else _Group.FORGOTTEN
+    run = current_run(context.service, tasks).get(slot)
     if run is None:
         # A slot with nothing but stopped tasks of earlier runs is as good as empty.
         is_empty = not live and all(map(task_states.is_stopped, tasks))
         return _Group.FORGOTTEN if is_empty and not _is_eligible_node(slot, context) else _Group.CHANGED
     if run.state is SlotState.ACTIVE and len(live) == 1:
-        return _Group.QUEUED if _can_rest(run.task, context) else _Group.CHANGED
+        can_rest = _can_rest(run.task, context) and not run.task.restart_count  # the evaluation must see each crash
+        return _Group.QUEUED if can_rest else _Group.CHANGED
     if run.state is SlotState.COMPLETED and not live:
         return _Group.DONE
     if run.state is SlotState.FAILED and not live:
