@@ -50,7 +50,8 @@ from orch_manager.migration.participant import Participant
 from orch_manager.notifications.notifier import Notifier
 from orch_manager.objects.nodes import NodeRules
 from orch_manager.observability.health import Health
-from orch_manager.observability.metrics import ManagerMetrics, ObjectCollector, RaftObserver, StateCollector
+from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
+from orch_manager.observability.object_metrics import ObjectCollector
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.build_bases import BuildBases
 from orch_manager.relay.image_copies import ImageCopies

@@ -7,7 +7,7 @@ import asyncio
 from prometheus_client import CollectorRegistry
 
 from orch_manager.clock import SystemClock
-from orch_manager.observability.metrics import ObjectCollector
+from orch_manager.observability.object_metrics import ObjectCollector
 from orch_manager.state import task_states
 from orch_manager.state.census import Census
 from orch_proto.types_pb2 import RestartCondition

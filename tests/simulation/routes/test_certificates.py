@@ -10,7 +10,7 @@ import pytest
 
 from orch_consensus.errors import DatastoreFull
 from orch_manager.clock import SystemClock
-from orch_manager.observability.metrics import ObjectCollector
+from orch_manager.observability.object_metrics import ObjectCollector
 from orch_manager.route_certificates.orders import Outcome, thumbprint_of
 from orch_manager.state.census import Census
 from orch_manager.store.schema import copy_of

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.observability.metrics import ObjectCollector
+from orch_manager.observability.object_metrics import ObjectCollector
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import task_states
 from orch_manager.state.census import Census

@@ -14,7 +14,7 @@ import pytest
 
 from orch_manager.admission.volume_policies import write_policy_labels
 from orch_manager.clock import IdSource
-from orch_manager.observability.metrics import ObjectCollector
+from orch_manager.observability.object_metrics import ObjectCollector
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.census import Census
 from orch_manager.state.volumes.copies import CURRENT, copies_of

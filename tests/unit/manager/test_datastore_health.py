@@ -12,7 +12,8 @@ from prometheus_client import generate_latest
 from orch_consensus.datastore import EndpointStatus, ExternalDatastoreStatus
 from orch_consensus.errors import DatastoreFull, ExternalDatastoreError
 from orch_manager.api.datastore_health import describe
-from orch_manager.observability.metrics import ObjectCollector, StateCollector
+from orch_manager.observability.metrics import StateCollector
+from orch_manager.observability.object_metrics import ObjectCollector
 from orch_manager.state.census import Census
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
