@@ -15,7 +15,8 @@ from orch_manager.errors import translate_errors
 from orch_manager.members.view import members_of
 from orch_manager.state.node_names import check_node_name
 from orch_manager.state.queries import name_of
-from orch_manager.state.volumes.copies import node_name, pass_on
+from orch_manager.state.volumes.copies import node_name
+from orch_manager.state.volumes.copy_changes import pass_on
 from orch_manager.store.schema import canonical_address
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader

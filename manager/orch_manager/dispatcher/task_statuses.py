@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 from orch_manager.state import job_starts, task_states
 from orch_manager.state.stored_values import hide_values_in_status
 from orch_manager.state.volumes import anonymous
-from orch_manager.state.volumes.copies import has_started, has_unavailable_volume, local_volumes, record_starts
+from orch_manager.state.volumes.copies import has_started, has_unavailable_volume, local_volumes
+from orch_manager.state.volumes.copy_changes import record_starts
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction

@@ -38,11 +38,10 @@ from orch_manager.state.volumes.copies import (
     locked_copies,
     lost_copies,
     node_name,
-    record_created,
-    record_restored,
     require_deletable,
     require_room,
 )
+from orch_manager.state.volumes.copy_changes import record_created, record_restored
 from orch_manager.state.volumes.protection import has_standby, is_volume_protected, policies_of, records_of
 from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store

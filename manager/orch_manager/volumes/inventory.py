@@ -17,6 +17,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.state.volumes import copies as volume_copies
+from orch_manager.state.volumes import copy_changes
 from orch_manager.state.volumes.copies import CURRENT, OUT_OF_USE, REPLACED, UNUSED, known_state
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -171,12 +172,12 @@ def _writes(
     for name, below in notes.items():
         copy = before.get(name)
         if copy and known_state(copy) == CURRENT and copy.generation < below:
-            writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
+            writes.append(partial(copy_changes.record_replaced, stored=copy, below=below))
     # A node may have swapped in new data for a leader that lost its leadership before it could record the swap.
     for volume in listed.volumes:
         copy = before.get(volume.name)
         if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("lock"):
-            writes.append(partial(volume_copies.record_form, stored=copy, is_subvolume=volume.is_subvolume))
+            writes.append(partial(copy_changes.record_form, stored=copy, is_subvolume=volume.is_subvolume))
     return writes
 
 
@@ -224,6 +225,6 @@ def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | V
             # The node refuses tasks on such a copy, so no task would start and record it.
             is_refused = change.is_kept or change.stale_below
             if is_refused or change.name not in in_use:
-                volume_copies.record_found(transaction, node_id, change)
+                copy_changes.record_found(transaction, node_id, change)
         elif change.volume not in in_use and transaction.get(VolumeCopy, change.id) == change:
             record_removal(transaction, node_id, [change.volume])

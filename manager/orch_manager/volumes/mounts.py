@@ -8,14 +8,8 @@ from orch_manager.scheduling.data_safety.copies import dependent_tasks
 from orch_manager.state import task_states
 from orch_manager.state.pods import member_examples
 from orch_manager.state.volumes.anonymous import leave_behind, replica_copies, with_replica_volumes
-from orch_manager.state.volumes.copies import (
-    CURRENT,
-    copy_on,
-    local_volumes,
-    lost_copies,
-    named_volumes,
-    new_copy,
-)
+from orch_manager.state.volumes.copies import CURRENT, copy_on, local_volumes, lost_copies, named_volumes
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.groups import volume_group

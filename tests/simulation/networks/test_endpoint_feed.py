@@ -18,7 +18,8 @@ from orch_manager.dispatcher import feed, topics
 from orch_manager.dispatcher.endpoints import gets_traffic
 from orch_manager.state import task_states
 from orch_manager.state.routes import is_ingress
-from orch_manager.state.volumes.copies import DIVERGED, new_copy
+from orch_manager.state.volumes.copies import DIVERGED
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_proto.dispatcher_pb2 import EndpointBatch, Renumbering, ServiceEndpoints
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Service, Task, VolumeCopy
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from orch_manager.state.volumes.backups import policy_of
-from orch_manager.state.volumes.copies import record_created
+from orch_manager.state.volumes.copy_changes import record_created
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction

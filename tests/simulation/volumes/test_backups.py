@@ -12,7 +12,7 @@ from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import task_states
 from orch_manager.state.census import Census
 from orch_manager.state.volumes.backups import settings_of
-from orch_manager.state.volumes.copies import record_created, record_found, record_restored
+from orch_manager.state.volumes.copy_changes import record_created, record_found, record_restored
 from orch_manager.volumes.backups import saver
 from orch_manager.volumes.backups.target import _set_pause
 from orch_manager.volumes.operations.planning import Plan, check_default_target

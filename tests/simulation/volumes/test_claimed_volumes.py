@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.state.volumes.copies import record_created, record_found
+from orch_manager.state.volumes.copy_changes import record_created, record_found
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups.records import record_removal
 from orch_manager.volumes.operations import restores

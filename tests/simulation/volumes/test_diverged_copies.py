@@ -8,7 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from orch_manager.state.volumes.copies import CURRENT, DIVERGED, ORPHANED, STALE, forget
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, ORPHANED, STALE
+from orch_manager.state.volumes.copy_changes import forget
 from orch_manager.volumes import placement
 from orch_model.events import describe_event
 from orch_proto import control_pb2 as control

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from orch_manager.admission.volume_policies import check_policies
-from orch_manager.state.volumes.copies import CURRENT, new_copy
+from orch_manager.state.volumes.copies import CURRENT
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import Transaction
 from orch_model.volumes.anonymous import anonymous_name

@@ -16,7 +16,8 @@ import pytest
 from orch_agent.errors import TaskFailure
 from orch_consensus.datastore import Member
 from orch_consensus.errors import ConsensusError, ExternalDatastoreError
-from orch_manager.state.volumes.copies import CURRENT, DIVERGED, new_copy
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.groups import VolumeGroup

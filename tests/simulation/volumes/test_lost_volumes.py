@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from orch_manager.state.volumes.copies import CURRENT, LOST, ORPHANED, record_created, record_found, record_restored
+from orch_manager.state.volumes.copies import CURRENT, LOST, ORPHANED
+from orch_manager.state.volumes.copy_changes import record_created, record_found, record_restored
 from orch_manager.volumes.placement import suitable_targets
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume

@@ -10,7 +10,8 @@ import pytest
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.image_copies import ImageCopies
-from orch_manager.state.volumes.copies import CURRENT, ORPHANED, new_copy, pass_on, record_restored
+from orch_manager.state.volumes.copies import CURRENT, ORPHANED
+from orch_manager.state.volumes.copy_changes import new_copy, pass_on, record_restored
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.standbys.cleaner import SnapshotCleaner
 from orch_manager.volumes.standbys.groups import group_of, record_standby

@@ -7,14 +7,8 @@ import asyncio
 import pytest
 
 from orch_manager.state import task_states
-from orch_manager.state.volumes.copies import (
-    CURRENT,
-    ORPHANED,
-    STALE,
-    lock,
-    record_restored,
-    stays_with_volumes,
-)
+from orch_manager.state.volumes.copies import CURRENT, ORPHANED, STALE, stays_with_volumes
+from orch_manager.state.volumes.copy_changes import lock, record_restored
 from orch_manager.store.transaction import Transaction
 from orch_model.services.vacancies import is_unplaced
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest

@@ -10,15 +10,8 @@ import pytest
 from orch_cli.output.plan import change_lines
 from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of
-from orch_manager.state.volumes.copies import (
-    CURRENT,
-    DIVERGED,
-    LOST,
-    ORPHANED,
-    UNUSED,
-    record_created,
-    record_restored,
-)
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, LOST, ORPHANED, UNUSED
+from orch_manager.state.volumes.copy_changes import record_created, record_restored
 from orch_manager.volumes.listing import describe
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall

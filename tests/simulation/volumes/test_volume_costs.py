@@ -11,6 +11,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from orch_manager.state.volumes import copies as volume_copies
+from orch_manager.state.volumes import copy_changes
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -104,8 +105,8 @@ def test_the_numbers_in_a_volumes_name_add_nothing_to_the_cost_of_the_status() -
             transaction.create(Volume(id="per-slot", spec=per_slot))
             for number in range(20):
                 found = LocalVolume(name=f"{name}-{number}", is_subvolume=True)
-                volume_copies.record_found(transaction, "node0", found)
-                volume_copies.record_created(transaction, found.name, "node0", has_data=True)
+                copy_changes.record_found(transaction, "node0", found)
+                copy_changes.record_created(transaction, found.name, "node0", has_data=True)
 
         await cluster.store.update(fill, reason="test")
         calling_as(LOCAL)

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from orch_manager.state import task_states
-from orch_manager.state.volumes.copies import CURRENT, STALE, copies_of, forget, record_created, record_found
+from orch_manager.state.volumes.copies import CURRENT, STALE, copies_of
+from orch_manager.state.volumes.copy_changes import forget, record_created, record_found
 from orch_manager.volumes import mounts, placement
 from orch_manager.volumes.operations import locks, planning
 from orch_manager.volumes.operations.planning import Plan

@@ -25,7 +25,7 @@ from orch_manager.stacks.images import ResolvedImages
 from orch_manager.stacks.parts import Deployment
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import ReconcileErrors, objects_with_reconcile_error
-from orch_manager.state.volumes.copies import record_starts
+from orch_manager.state.volumes.copy_changes import record_starts
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store

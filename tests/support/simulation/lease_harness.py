@@ -21,8 +21,9 @@ from orch_agent.task.status import StatusTracker
 from orch_consensus.errors import ReadUnconfirmed
 from orch_manager.dispatcher.leases import Leases
 from orch_manager.dispatcher.session import AgentSession
-from orch_manager.state.volumes import copies as volume_copies
-from orch_manager.state.volumes.copies import CURRENT, copy_on, new_copy
+from orch_manager.state.volumes import copy_changes
+from orch_manager.state.volumes.copies import CURRENT, copy_on
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.standbys.failovers import AutomaticFailovers
@@ -156,7 +157,7 @@ class LeaseHarness:
             raise self.failure
 
         def switch(transaction: Transaction) -> None:
-            volume_copies.record_restored(transaction, volume, STANDBY, replaces=[OLD])
+            copy_changes.record_restored(transaction, volume, STANDBY, replaces=[OLD])
 
         await self.store.update(switch, reason="failover")
         self.failed_over_s = now_s()

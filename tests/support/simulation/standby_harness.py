@@ -10,7 +10,8 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, record_form
+from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of
+from orch_manager.state.volumes.copy_changes import record_form
 from orch_manager.store.transaction import Transaction
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput, SnapshotCall, VolumeReport
 from orch_proto.objects_pb2 import VolumeCopy, VolumeStandby

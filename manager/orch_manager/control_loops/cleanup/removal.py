@@ -12,7 +12,8 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
 from orch_manager.state.reconcile_errors import attempt, tolerate
 from orch_manager.state.volumes.anonymous import as_left_by_service, release_unrestorable
-from orch_manager.state.volumes.copies import LOST, as_lost, predecessors_after_loss, without_service
+from orch_manager.state.volumes.copies import LOST
+from orch_manager.state.volumes.copy_changes import as_lost, predecessors_after_loss, without_service
 from orch_manager.state.volumes.stacks import copies_left_by
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader

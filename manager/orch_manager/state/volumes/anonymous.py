@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
-from orch_manager.state.volumes.copies import CURRENT, LOST, UNUSED, new_copy, node_name, replica_names
+from orch_manager.state.volumes.copies import CURRENT, LOST, UNUSED, node_name, replica_names
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

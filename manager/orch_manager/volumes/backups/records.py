@@ -11,7 +11,8 @@ from orch_manager.errors import translate_errors
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import policy_of, settings_of
-from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, copy_on, forget, has_current_copy, usable_copies
+from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, copy_on, has_current_copy, usable_copies
+from orch_manager.state.volumes.copy_changes import forget
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of

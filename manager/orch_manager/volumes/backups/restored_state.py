@@ -16,14 +16,12 @@ from orch_manager.state.volumes.copies import (
     DIVERGED,
     LOST,
     ORPHANED,
-    as_lost,
     copies_of,
     copy_on,
-    inherit_anonymous_use,
     local_volumes,
     lost_copies,
-    new_copy,
 )
+from orch_manager.state.volumes.copy_changes import as_lost, inherit_anonymous_use, new_copy
 from orch_manager.store.tables import State
 from orch_model.volumes.policies import SLOT
 from orch_proto.backups_pb2 import BackupTarget

@@ -18,7 +18,8 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
 from orch_manager.state.volumes.btrfs import btrfs_copies, needs_conversion
-from orch_manager.state.volumes.copies import copy_on, record_form
+from orch_manager.state.volumes.copies import copy_on
+from orch_manager.state.volumes.copy_changes import record_form
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

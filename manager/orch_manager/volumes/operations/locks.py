@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from orch_manager.clock import IdSource
 from orch_manager.state import job_starts, task_states
-from orch_manager.state.volumes import anonymous
+from orch_manager.state.volumes import anonymous, copy_changes
 from orch_manager.state.volumes import copies as volume_copies
 from orch_manager.state.volumes.copies import (
     CURRENT,
@@ -57,7 +57,7 @@ def take(transaction: Transaction, plan: Plan, operation_id: str, ids: IdSource)
         lock.backup_time_unix_ms = plan.backup_time_unix_ms
         lock.is_failover = plan.kind == Operation.KIND_FAILOVER
         lock.target_node_id = plan.target if plan.target != plan.source else ""
-        volume_copies.lock(transaction, volume, plan.source, lock)
+        copy_changes.lock(transaction, volume, plan.source, lock)
     live = list(filter(task_states.should_run, mounting_tasks(transaction, plan.volumes, plan.source, plan.target)))
     if plan.replaces_data:
         live += rejected_tasks(transaction, plan.volumes, plan.source, transaction.now_unix_ms)
@@ -72,9 +72,9 @@ def take(transaction: Transaction, plan: Plan, operation_id: str, ids: IdSource)
 def release(transaction: Transaction, copy: VolumeCopy) -> None:
     """Unlocks a copy whose operation has ended without a switch, so that its tasks start again."""
     if copy.lock.is_new and copy.state == UNUSED:
-        volume_copies.forget(transaction, copy.node_id, [copy.volume])
+        copy_changes.forget(transaction, copy.node_id, [copy.volume])
     else:
-        volume_copies.release(transaction, copy.volume, copy.node_id, copy.lock.operation_id)
+        copy_changes.release(transaction, copy.volume, copy.node_id, copy.lock.operation_id)
 
 
 def _replace(transaction: Transaction, task: Task, plan: Plan, new_ids: dict[str, str]) -> str:
@@ -121,7 +121,7 @@ def prepare_switch(transaction: Transaction, plan: Plan, operation_id: str) -> N
     _advance(transaction, plan, operation_id, Operation.PHASE_SWITCHING)
     check_replaceable(transaction, plan)
     for volume in plan.volumes:
-        volume_copies.record_created(transaction, volume, plan.target, has_data=plan.source == plan.target)
+        copy_changes.record_created(transaction, volume, plan.target, has_data=plan.source == plan.target)
         copy = copy_on(transaction, volume, plan.target)
         if copy is None or plan.source == plan.target:
             continue
@@ -152,11 +152,11 @@ def switch(
     """
     _advance(transaction, plan, operation_id, Operation.PHASE_SUCCEEDED)
     leave_anonymous_volumes(transaction, plan.volumes, plan.source, plan.target)
-    volume_copies.forget(transaction, plan.source, plan.absent)
+    copy_changes.forget(transaction, plan.source, plan.absent)
     for name in filter(None, plan.kept.values()):
-        volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, stale_below=1))
+        copy_changes.record_found(transaction, plan.target, LocalVolume(name=name, stale_below=1))
     for volume in plan.volumes:
-        volume_copies.record_restored(
+        copy_changes.record_restored(
             transaction,
             volume,
             plan.target,

@@ -12,16 +12,8 @@ from typing import Final
 from orch_manager.authorization.lookup import resolve
 from orch_manager.relay.transfer_streams import NodeEnd
 from orch_manager.state.logins import credentials_for
-from orch_manager.state.volumes.copies import (
-    CURRENT,
-    DIVERGED,
-    REPLACED,
-    STALE,
-    actual_state,
-    copy_on,
-    new_copy,
-    require_room,
-)
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, REPLACED, STALE, actual_state, copy_on, require_room
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.volumes import mounts, placement

@@ -10,7 +10,8 @@ from orch_manager.releases.revisions import revise
 from orch_manager.scheduling.data_safety import survey
 from orch_manager.scheduling.data_safety.writes import data_warnings, wait_for_data
 from orch_manager.state.objects import copy_spec
-from orch_manager.state.volumes.copies import CURRENT, new_copy
+from orch_manager.state.volumes.copies import CURRENT
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.tables import State
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME

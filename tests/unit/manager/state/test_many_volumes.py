@@ -10,7 +10,8 @@ import pytest
 from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.admission.volume_policies import check_policies, write_policy_labels
 from orch_manager.state import task_states
-from orch_manager.state.volumes.copies import CURRENT, kept_copies, new_copy
+from orch_manager.state.volumes.copies import CURRENT, kept_copies
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.tables import State
 from orch_manager.volumes.operations.shutdowns import _groups_on
 from orch_manager.volumes.placement import suitable_targets

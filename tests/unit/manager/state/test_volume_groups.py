@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from orch_manager.state.volumes.copies import CURRENT, new_copy
+from orch_manager.state.volumes.copies import CURRENT
+from orch_manager.state.volumes.copy_changes import new_copy
 from orch_manager.store.tables import State
 from orch_manager.volumes.groups import volume_group
 from orch_proto.objects_pb2 import WAIT_REASON_DATA, Service
