@@ -15,6 +15,8 @@ from pathlib import Path
 _NO_TESTS = 5
 #: The status of a script that lacks a program or a service, as in Automake.
 _SKIPPED = 77
+#: How much of each failure's message is repeated, and for how many failures.
+_MESSAGE_LINES, _MESSAGE_COLUMNS, _MESSAGES = 6, 400, 10
 
 
 @dataclass
@@ -45,10 +47,18 @@ def read_report(path: Path) -> Outcome:
     return outcome
 
 
-def slowest_tests(directory: Path) -> list[tuple[float, str]]:
-    """Returns the seconds and the names of the ten slowest tests in all reports, including their fixtures."""
-    cases = [case for report in directory.glob("*.xml") for case in ET.parse(report).iter("testcase")]
+def slowest_tests(cases: list[ET.Element]) -> list[tuple[float, str]]:
+    """Returns the seconds and the names of the ten slowest tests, including their fixtures."""
     return sorted(((float(case.get("time", 0)), _name(case)) for case in cases), reverse=True)[:10]
+
+
+def print_reasons(cases: list[ET.Element]) -> None:
+    """Repeats why the first tests have failed, because CI services shorten a long log and keep its end."""
+    failures = [(case, child) for case in cases for child in case if child.tag in ("failure", "error")]
+    for case, failure in failures[:_MESSAGES]:
+        print(f"\nWhy {_name(case)} failed:")
+        for line in failure.get("message", "").splitlines()[:_MESSAGE_LINES]:
+            print(f"  {line[:_MESSAGE_COLUMNS]}")
 
 
 def _name(case: ET.Element) -> str:
@@ -66,9 +76,11 @@ def _duration(seconds: int) -> str:
 
 
 def main(directory: Path, total_s: int) -> int:
+    cases = [case for report in directory.glob("*.xml") for case in ET.parse(report).iter("testcase")]
     print(f"\nSlowest tests (the full reports are in {directory}):")
-    for test_s, test in slowest_tests(directory):
+    for test_s, test in slowest_tests(cases):
         print(f"  {test_s:6.1f} s  {test}")
+    print_reasons(cases)
     total = Outcome()
     print(f"\nSummary, after {_duration(total_s)}:")
     for line in (directory / "groups").read_text().splitlines():

@@ -98,6 +98,13 @@ def test_skipped(): pass
     )
 
 
+def test_the_summary_says_why_a_test_has_failed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The end of the log is then enough to start on a failure in CI."""
+    run_groups(tmp_path, "def test_bad(): raise OSError('the disk is full')", "test_group one $1")
+    end = capsys.readouterr().out.rpartition("Slowest tests")[2]
+    assert "Why test_it.py::test_bad failed:\n  OSError: the disk is full\n" in end
+
+
 def test_a_group_that_ran_nothing_is_not_called_ok(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A script says so with the status 77, and pytest with 5."""
     (tmp_path / "groups").write_text("audit\t77\t0\nunit\t5\t0\nlint\t5\t0\n")
