@@ -14,16 +14,19 @@ from orch_proto.objects_pb2 import Task
 #: How long a pool is kept alive after a call is submitted. Without this, each task of a deploy would make the event
 #: loop wait for a new thread to start.
 _LINGER_S: Final = 2.0
-#: The thread pools, by client. A pool's threads exit when the last reference to the pool is dropped.
-_pools: Final[WeakValueDictionary[str, ThreadPoolExecutor]] = WeakValueDictionary()
+#: The thread pools, by client and size. A pool's threads exit when the last reference to the pool is dropped.
+_pools: Final[WeakValueDictionary[tuple[str, int], ThreadPoolExecutor]] = WeakValueDictionary()
 
 
-async def run_for_client[T](client: str, function: Callable[[], T]) -> T:
+async def run_for_client[T](client: str, function: Callable[[], T], *, is_cpu_bound: bool = False) -> T:
     """Runs a blocking function in the client's own thread pool, and returns its result.
 
-    If all of that pool's threads are busy, the call waits for one.
+    If all of that pool's threads are busy, the call waits for one. A client has a single thread for its CPU-bound
+    functions. More would add no speed because of the GIL, and the event loop would wait behind all of them after each
+    of its system calls.
     """
-    pool = _pools.setdefault(client, ThreadPoolExecutor(defaults.CLIENT_THREADS, "client"))
+    threads = 1 if is_cpu_bound else defaults.CLIENT_THREADS
+    pool = _pools.setdefault((client, threads), ThreadPoolExecutor(threads, "client"))
     loop = asyncio.get_running_loop()
     loop.call_later(_LINGER_S, lambda _pool: None, pool)
     # If the caller is cancelled, the function keeps running. It must keep its pool alive, or the client would get a new

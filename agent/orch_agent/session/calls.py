@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from orch_agent.client_threads import run_for_client
 from orch_agent.doctor.network_check import NetworkDoctor
@@ -29,6 +30,8 @@ from orch_support import loggers
 from orch_support.cancellation import CancellationGuard
 
 log = loggers.get("calls")
+#: The calls that spend their time on parsing and copying, and wait neither for a helper nor for a write to the disk.
+_CPU_BOUND_CALLS = frozenset({"image_list", "image_inspect", "usage"})
 
 
 def call_error(error: Exception) -> calls.CallError:
@@ -101,8 +104,8 @@ class NodeCallHandler:
             case kind:
                 if kind in CALLS_AFTER_REMOVALS:
                     await self.containers.wait_for_removals()
-                meter = helper_meter(owner)
-                await run_for_client(call.client, lambda: self._answer_in_thread(call, result, meter))
+                answer = partial(self._answer_in_thread, call, result, helper_meter(owner))
+                await run_for_client(call.client, answer, is_cpu_bound=kind in _CPU_BOUND_CALLS)
 
     def _answer_in_thread(self, call: calls.NodeCall, result: calls.NodeCallResult, meter: TreeMeter) -> None:
         """Answers a call that blocks on the disk, by filling in `result`. Runs in a thread."""

@@ -55,6 +55,22 @@ def test_cancelled_calls_keep_their_threads() -> None:
     asyncio.run(scenario())
 
 
+def test_a_client_has_one_thread_for_cpu_bound_calls() -> None:
+    """They run one after the other, and delay neither the client's other calls nor those of other clients."""
+    release = threading.Event()
+
+    async def scenario() -> None:
+        first = asyncio.create_task(run_for_client("d", lambda: release.wait(30), is_cpu_bound=True))
+        second = asyncio.create_task(run_for_client("d", release.is_set, is_cpu_bound=True))
+        await asyncio.sleep(0)
+        assert not await run_for_client("d", release.is_set)
+        assert not await run_for_client("e", release.is_set, is_cpu_bound=True)
+        release.set()
+        assert await asyncio.gather(first, second) == [True, True]
+
+    asyncio.run(scenario())
+
+
 def test_a_team_has_one_share() -> None:
     """A team gets no more permits through further members or services with a socket."""
     members = [("sam", "shop"), ("sue", "shop"), ("task:shop_a.1", "shop"), ("bob", "blog")]
