@@ -44,6 +44,9 @@ _STREAM_LOST = (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidSta
 _WITHOUT_INPUT = frozenset(
     {"logs", "processes", "path_stat", "changes", "copy_out", "export", "image_save", "registry_check"}
 )
+#: The calls that stop reading input and can then go on for long, because of a slow registry or a large container. They
+#: are cancelled when the session says that their client has gone.
+_STOP_READING = frozenset({"image_pull", "image_push", "image_commit"})
 
 
 class RelayServer:
@@ -119,7 +122,7 @@ class RelayServer:
         kind = call.WhichOneof("call")
         if kind in _WITHOUT_INPUT:
             await client.run_while_connected(self._respond(call, client))
-        elif kind in ("image_pull", "image_push"):  # These stop reading, and a slow registry can keep them for hours.
+        elif kind in _STOP_READING:
             await run_unless(self._respond(call, client), client.until_abandoned())
         else:
             await self._respond(call, client)

@@ -268,6 +268,20 @@ def test_commit_keeps_exposed_ports_and_both_are_events(docker: DockerCli, api: 
     assert [each["Action"] for each in events] == ["commit", "export"]
 
 
+@pytest.mark.slow
+def test_an_interrupted_commit_resumes_the_container(docker: DockerCli, api: ApiClient, playground: Playground) -> None:
+    """The commit ends with its client, however long it would still take, and leaves no image."""
+    docker("run", "-d", "--name=files", "--stop-timeout=0", "test:1", "sleep", "600")
+    docker("exec", "files", "busybox", "truncate", "-s", "4G", "/large")
+    with api.connect() as connection:
+        connection.sendall(b"POST /commit?container=files&repo=unfinished HTTP/1.1\r\nHost: orch\r\n\r\n")
+        wait_for(lambda: programs(playground, 1, "pack_worker"), "the commit")[0].send(signal.SIGSTOP)
+        wait_for(lambda: api.get("/containers/files/json")["State"]["Paused"], "the pause")
+    wait_for(lambda: not api.get("/containers/files/json")["State"]["Paused"], "the container to run again")
+    assert not programs(playground, 1, "pack_worker")
+    assert not docker("images", "-q", "unfinished").stdout
+
+
 @pytest.mark.long
 def test_a_commit_that_orchd_does_not_survive(docker: DockerCli, playground: Playground) -> None:
     """The container runs again, unless a user has paused it."""
