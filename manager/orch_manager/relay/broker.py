@@ -23,6 +23,7 @@ from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavai
 from orch_rpc.servers import END_OF_STREAM
 from orch_support import loggers
 from orch_support.fair_share import FairPermits
+from orch_support.waiting import run_unless
 
 _log = loggers.get("relay")
 #: The frames buffered in each direction, in addition to what gRPC buffers. A full queue applies backpressure.
@@ -31,7 +32,8 @@ _QUEUE_FRAMES: Final = 2
 #: relay per node.
 _MAX_RELAYS: Final = 500
 _RELAYS_PER_NODE: Final = 4
-_OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
+_OPEN_TIMEOUT_S: Final = defaults.NODE_STREAM_WAIT_MS / 1000
+_HELLO_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 _POLL_S: Final = 0.2
 _Context = Any
 
@@ -138,8 +140,11 @@ class RelayBroker:
     async def open(self, node_id: str, call: RelayCall) -> AsyncIterator[Relay]:
         """Opens a stream to a node for one call. Leaving the context cancels the call on the node.
 
+        A busy node may first have to work through the calls of other users. So the wait is long, and it is the session
+        that tells whether the node is dead.
+
         Raises:
-            Unavailable: the node is not attached or does not open the stream in time.
+            Unavailable: the node is not attached, disconnects, or does not open the stream in time.
             ResourceExhausted: too many relays are open.
         """
         await self._registry.wait_for_agents(node_id)
@@ -158,10 +163,12 @@ class RelayBroker:
                 session.send(ManagerMessage(relay=RelayDirective(relay_id=relay.relay_id)))
                 try:
                     async with asyncio.timeout(_OPEN_TIMEOUT_S):
-                        await relay.opened.wait()
+                        await run_unless(relay.opened.wait(), session.is_closed.wait())
                 except TimeoutError as error:
                     reason = f"its agent did not open a stream in {_OPEN_TIMEOUT_S:g} s"
                     raise Unavailable(what, reason, CHECK_NODE_ADVICE) from error
+                if not relay.opened.is_set():
+                    raise Unavailable(what, "its agent disconnected", CHECK_NODE_ADVICE)
                 yield relay
             finally:
                 relay.kills_command = (call.exec.interactive or call.exec.tty) and self._is_revoked(caller)
@@ -177,7 +184,7 @@ class RelayBroker:
         """
         del request_iterator  # read through the context
         try:
-            async with asyncio.timeout(_OPEN_TIMEOUT_S):
+            async with asyncio.timeout(_HELLO_TIMEOUT_S):
                 first = await context.read()
         except TimeoutError as error:
             raise InvalidArgument("cannot open a relay", "no message arrived in time") from error

@@ -253,6 +253,9 @@ MANAGER_PROBE_TIMEOUT_MS: Final = _group.add(
 NODE_CALL_TIMEOUT_MS: Final = _group.add(
     "timeout for a call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout"
 )
+NODE_STREAM_WAIT_MS: Final = _group.add(
+    "wait for a busy node to open a stream", 30_000, "ms", "limit", "the wait for a dead node ends with its session"
+)
 USAGE_FINE_STEP_MS: Final = _group.add(
     "resolution of recent resource usage", 10_000, "ms", "default", "how often a node samples"
 )
