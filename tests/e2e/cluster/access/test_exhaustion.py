@@ -172,16 +172,16 @@ class Trial:
                 if sum(self._memory.growth_bytes().values()) < earlier + NOISE_BYTES:
                     break
             try:
-                await asyncio.gather(*(self._use(user, BYSTANDER) for user in self._fixtures.bystanders))
+                await asyncio.gather(*(self._use(user, BYSTANDER, "true") for user in self._fixtures.bystanders))
                 await eventually(lambda: self._docker.fetch(self._fixtures.bystanders[0], "GET /version"))
             except (grpc.RpcError, OSError) as error:
                 self.problems.append(f"{call.name}: another user was not served: {error!r}")
 
-    async def _use(self, user: User, service: str) -> None:
-        """Lists the configs and runs a command, which takes the manager, orchd and the supervisor."""
+    async def _use(self, user: User, service: str, *command: str) -> None:
+        """Lists the configs and runs a command of BusyBox, which takes the manager, orchd and the supervisor."""
         control = ControlStub(self._grpc.channel(user))
         await control.List(ListRequest(kind=OBJECT_KIND_CONFIG), timeout=SERVED_S)
-        start = ExecRequest(start={"target": service, "call": {"command": ["/bin/busybox", "true"]}})
+        start = ExecRequest(start={"target": service, "call": {"command": ["/bin/busybox", *command]}})
         answers = [answer async for answer in control.Exec(iter([start]), timeout=SERVED_S)]
         if not answers[-1].HasField("result"):
             raise ConnectionError(str(answers[-1]))
@@ -189,10 +189,11 @@ class Trial:
     async def _recover(self) -> None:
         """Checks that the hostile team is served again, so that the next call starts afresh.
 
-        If it is not, a call may have paused or ended its container, which is then restored for the next attempt.
+        Its command ends those of the flood: as in Docker, they outlive their clients, and would keep a core busy.
+        If the team is not served, a call may have paused or ended its container, which is then restored.
         """
         try:
-            await self._use(self._fixtures.member, NAME)
+            await self._use(self._fixtures.member, NAME, "killall", "cat")
             await self._docker.fetch(self._fixtures.member, "GET /version")
         except grpc.RpcError, OSError:
             await asyncio.to_thread(self._fixtures.restore)
