@@ -153,7 +153,8 @@ def test_context(release: Release) -> None:
 def test_cluster_starts(release: Release, tmp_path: Path) -> None:
     """Both nodes start on the recorded directories, as after a power loss, and run the stack with its data.
 
-    It uses the real clock. The recorded certificates last for 20 years.
+    It uses the real clock. The recorded certificates last for 20 years, but a node keeps logs only for a week, so
+    they are dated today.
     """
     cluster = Playground(f"recorded-{os.getpid()}", SUBNET, tmp_path, workers=1, datastore="embedded")
     with running_playground(cluster, "--own-images", "--no-disks", "--no-cluster"):
@@ -161,6 +162,8 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
             cluster.power_off(node.number)
             node.state_dir.rename(f"{node.state_dir}.empty")
             (release.unpack(node.hostname, node.state_dir.with_name("unpacked")) / "state").rename(node.state_dir)
+            for log in node.state_dir.glob("logs/*/container.log"):
+                log.touch()
         cluster.start()
         cluster.orch("cluster", "unlock", stdin=release.expected["unlock_key"])
         recorded = release.expected["objects"]["Task"]
