@@ -71,14 +71,14 @@ UNREACHED: Final = {
     "web UI service-variable": "the service has no variable",
 }
 #: Some of the calls that must get large answers. Otherwise the fixtures have stopped being hostile.
-LARGE: Final = {
+LARGE: Final = (
     "Control/List",
     "Control/Logs",
     "Control/Exec exec",
     "Control/Exec copy_out",
     "Control/CallNodes image_inspect",
     "GET /containers/{id}/logs",
-}
+)
 
 
 @asynccontextmanager
@@ -93,6 +93,21 @@ async def running(sends: Iterable[Awaitable[None]]) -> AsyncIterator[list[asynci
         for result in await asyncio.gather(*tasks, return_exceptions=True):
             if isinstance(result, Exception):
                 raise result
+
+
+async def send(request: Request, outcome: Outcome) -> None:
+    await request.send(outcome)
+
+
+async def has_large_answer(call: Call) -> bool:
+    """Makes a call, and waits until it has received a large answer or all its requests have ended."""
+    outcomes = [Outcome() for _ in call.requests]
+    async with running(map(send, call.requests, outcomes, strict=True)) as tasks, asyncio.timeout(SERVED_S):
+        while not any(outcome.received_bytes > defaults.SMALL_REQUEST_BYTES for outcome in outcomes):
+            if all(task.done() for task in tasks):
+                return False
+            await asyncio.wait(tasks, timeout=QUICK_S)
+    return True
 
 
 async def eventually(attempt: Callable[[], Awaitable[object]]) -> None:
@@ -120,8 +135,6 @@ class Trial:
         self.problems: list[str] = []
         #: The refusals of each permitted call that has not got at a fixture.
         self.unreached: dict[str, set[str]] = {}
-        #: The calls that have had a large answer.
-        self.large: set[str] = set()
 
     async def run(self, call: Call) -> None:
         """Makes a call, and repeats it if it was turned away, because an earlier flood may still be draining."""
@@ -136,9 +149,7 @@ class Trial:
         self._memory.reset()
         before = self._memory.growth_bytes()
         outcomes = [Outcome() for _ in call.requests]
-        async with running(
-            map(lambda each, outcome: each.send(outcome), call.requests, outcomes, strict=True)
-        ) as tasks:
+        async with running(map(send, call.requests, outcomes, strict=True)) as tasks:
             await asyncio.wait(tasks, timeout=QUICK_S)
             costly = [
                 request
@@ -156,8 +167,6 @@ class Trial:
         is_refused = all(outcome.refusal and "too many" not in outcome.refusal for outcome in outcomes)
         if call.is_permitted and not call.is_destructive and is_refused:
             self.unreached[call.name] = {outcome.refusal for outcome in outcomes}
-        if any(outcome.received_bytes > defaults.SMALL_REQUEST_BYTES for outcome in outcomes):
-            self.large.add(call.name)
         self._check_memory(call, before)
 
     async def _flood(self, call: Call, requests: list[Request]) -> None:
@@ -213,6 +222,10 @@ async def make_all_calls(fixtures: Fixtures) -> Trial:
     grpc_calls, docker_calls, web_ui_calls = GrpcCalls(fixtures), DockerCalls(fixtures), WebUiCalls(fixtures)
     async with grpc_calls.connected(), web_ui_calls.signed_in(grpc_calls):
         trial = Trial(fixtures, grpc_calls, docker_calls)
+        # This comes before the floods, which may end their users' requests before any answer has arrived.
+        calls = {call.name: call for call in itertools.chain(grpc_calls.all(), docker_calls.all())}
+        for name in LARGE:
+            assert await has_large_answer(calls[name]), f"{name} no longer gets a large answer"
         for is_destructive in (False, True):
             # The requests are built only when they are due, because a restored container has another ID.
             for call in itertools.chain(grpc_calls.all(), docker_calls.all(), web_ui_calls.all()):
@@ -230,4 +243,3 @@ def test_no_call_exhausts_a_long_lived_process(tmp_path: Path, busybox: str) -> 
     assert not trial.problems, "\n".join(trial.problems)
     unreached = {name: refusals for name, refusals in trial.unreached.items() if name not in UNREACHED}
     assert not unreached, f"add the values that these calls need to tests/support/exhaustion/: {unreached}"
-    assert trial.large >= LARGE
