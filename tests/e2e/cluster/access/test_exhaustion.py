@@ -71,14 +71,14 @@ UNREACHED: Final = {
     "web UI service-variable": "the service has no variable",
 }
 #: Some of the calls that must get large answers. Otherwise the fixtures have stopped being hostile.
-LARGE: Final = (
+LARGE: Final = {
     "Control/List",
     "Control/Logs",
     "Control/Exec exec",
     "Control/Exec copy_out",
     "Control/CallNodes image_inspect",
     "GET /containers/{id}/logs",
-)
+}
 
 
 @asynccontextmanager
@@ -95,19 +95,15 @@ async def running(sends: Iterable[Awaitable[None]]) -> AsyncIterator[list[asynci
                 raise result
 
 
-async def send(request: Request, outcome: Outcome) -> None:
-    await request.send(outcome)
-
-
-async def has_large_answer(call: Call) -> bool:
-    """Makes a call, and waits until it has received a large answer or all its requests have ended."""
+async def wait_for_large_answer(call: Call) -> None:
+    """Makes a call, and raises `ConnectionError` if all its requests end without a large answer."""
     outcomes = [Outcome() for _ in call.requests]
-    async with running(map(send, call.requests, outcomes, strict=True)) as tasks, asyncio.timeout(SERVED_S):
+    sends = (request.send(outcome) for request, outcome in zip(call.requests, outcomes, strict=True))
+    async with running(sends) as tasks, asyncio.timeout(SERVED_S):
         while not any(outcome.received_bytes > defaults.SMALL_REQUEST_BYTES for outcome in outcomes):
             if all(task.done() for task in tasks):
-                return False
+                raise ConnectionError(f"{call.name} gets no large answer: {outcomes}")
             await asyncio.wait(tasks, timeout=QUICK_S)
-    return True
 
 
 async def eventually(attempt: Callable[[], Awaitable[object]]) -> None:
@@ -135,9 +131,14 @@ class Trial:
         self.problems: list[str] = []
         #: The refusals of each permitted call that has not got at a fixture.
         self.unreached: dict[str, set[str]] = {}
+        #: The calls of `LARGE` that have had a large answer.
+        self.large: set[str] = set()
 
     async def run(self, call: Call) -> None:
         """Makes a call, and repeats it if it was turned away, because an earlier flood may still be draining."""
+        if call.name in LARGE:  # The flood could end the request before any answer has arrived, so this comes first.
+            await eventually(lambda: wait_for_large_answer(call))
+            self.large.add(call.name)
         for _ in range(1 if call.name in UNREACHED else ATTEMPTS):
             self.unreached.pop(call.name, None)
             await self._attempt(call)
@@ -149,7 +150,8 @@ class Trial:
         self._memory.reset()
         before = self._memory.growth_bytes()
         outcomes = [Outcome() for _ in call.requests]
-        async with running(map(send, call.requests, outcomes, strict=True)) as tasks:
+        sends = (request.send(outcome) for request, outcome in zip(call.requests, outcomes, strict=True))
+        async with running(sends) as tasks:
             await asyncio.wait(tasks, timeout=QUICK_S)
             costly = [
                 request
@@ -222,10 +224,6 @@ async def make_all_calls(fixtures: Fixtures) -> Trial:
     grpc_calls, docker_calls, web_ui_calls = GrpcCalls(fixtures), DockerCalls(fixtures), WebUiCalls(fixtures)
     async with grpc_calls.connected(), web_ui_calls.signed_in(grpc_calls):
         trial = Trial(fixtures, grpc_calls, docker_calls)
-        # This comes before the floods, which may end their users' requests before any answer has arrived.
-        calls = {call.name: call for call in itertools.chain(grpc_calls.all(), docker_calls.all())}
-        for name in LARGE:
-            assert await has_large_answer(calls[name]), f"{name} no longer gets a large answer"
         for is_destructive in (False, True):
             # The requests are built only when they are due, because a restored container has another ID.
             for call in itertools.chain(grpc_calls.all(), docker_calls.all(), web_ui_calls.all()):
@@ -243,3 +241,4 @@ def test_no_call_exhausts_a_long_lived_process(tmp_path: Path, busybox: str) -> 
     assert not trial.problems, "\n".join(trial.problems)
     unreached = {name: refusals for name, refusals in trial.unreached.items() if name not in UNREACHED}
     assert not unreached, f"add the values that these calls need to tests/support/exhaustion/: {unreached}"
+    assert trial.large >= LARGE
