@@ -153,8 +153,8 @@ def test_context(release: Release) -> None:
 def test_cluster_starts(release: Release, tmp_path: Path) -> None:
     """Both nodes start on the recorded directories, as after a power loss, and run the stack with its data.
 
-    It uses the real clock. The recorded certificates last for 20 years, but a node keeps logs only for a week, so
-    they are dated today.
+    It uses the real clock. The recorded certificates last for 20 years. A node keeps logs only for a week, so the
+    test gives the log files today's date.
     """
     cluster = Playground(f"recorded-{os.getpid()}", SUBNET, tmp_path, workers=1, datastore="embedded")
     with running_playground(cluster, "--own-images", "--no-disks", "--no-cluster"):
