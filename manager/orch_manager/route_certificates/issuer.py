@@ -223,8 +223,8 @@ class Issuer:
             for host in hosts:
                 self._settle(transaction, host, keys, cluster, edit)
             if keys.local_ca_key_pem:
-                _put(transaction, keys)
-                _put(transaction, cluster)
+                transaction.save(keys)
+                transaction.save(cluster)
             service_ids: set[str] = set()
             for host in hosts:
                 service_ids.update(service.id for service in transaction.find(Service, host=host))
@@ -257,7 +257,7 @@ class Issuer:
             if decisions.kept_until_ms(item.acme) <= now_ms:
                 transaction.delete(HostCertificate, host)
                 return
-        _put(transaction, item)
+        transaction.save(item)
 
     # ---- orders --------------------------------------------------------------------------------------
 
@@ -475,13 +475,6 @@ def _create_keys(keys: IssuerKeys, cluster: Cluster, now_ms: int) -> None:
 def _sign(root: Authority, host: str, now_ms: int) -> bytes:
     key_pem, lifetime_ms = new_key(), defaults.LOCAL_CERTIFICATE_LIFETIME_MS
     return root.issue_route(new_request(key_pem), host, lifetime_ms=lifetime_ms, now_unix_ms=now_ms) + key_pem
-
-
-def _put(transaction: Transaction, item: StoreObject) -> None:
-    if (stored := transaction.get(type(item), item.id)) is None:
-        transaction.create(item)
-    elif stored != item:
-        transaction.update(item)
 
 
 def _report(transaction: Transaction, service_id: str) -> None:

@@ -14,7 +14,6 @@ from orch_manager.control_loops.scheduler import Scheduler
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.backups import records
 from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.operations import planning, restores
 from orch_model.backups.repositories import repository_of
@@ -98,7 +97,7 @@ async def test_a_backup_of_a_removed_volume_replaces_a_new_one_only_on_request(c
     await deploy(cluster, spec)
     for name in ("data", "gone"):
         record = BackupRecord(id=repository_of(name), kept_until_unix_ms=1800)
-        await cluster.store.update(partial(records.put, record=record), reason="test")
+        await cluster.store.update(partial(Transaction.save, item=record), reason="test")
     for name in PAIR:
         with pytest.raises(FailedPrecondition, match="--at 1970-01-01T00:00:01Z"):
             await restore(cluster, [saved(each, group=PAIR) for each in PAIR], name)

@@ -61,7 +61,7 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
             if is_replica(task) and task.slot not in _slots(copy, task.service_name):
                 _add_replica(transaction, copy, task, edits)
     for copy in edits.values():
-        _save(transaction, copy)
+        transaction.save(copy)
 
 
 def _add_replica(transaction: Transaction, copy: VolumeCopy, task: Task, edits: dict[str, VolumeCopy]) -> None:
@@ -111,7 +111,7 @@ def record_created(
             copy.generation = max(copy.generation + 1, copy.stale_below)
         copy.state = CURRENT
         copy.is_shared = not copy.replicas
-    _save(transaction, copy)
+    transaction.save(copy)
 
 
 def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> None:
@@ -136,7 +136,7 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
     elif not found.is_empty:
         copy.state = ORPHANED if successors else CURRENT
         copy.is_shared = True
-    _save(transaction, copy)
+    transaction.save(copy)
 
 
 def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) -> None:
@@ -159,7 +159,7 @@ def record_form(transaction: Transaction, stored: VolumeCopy, *, is_subvolume: b
         copy = copy_of(stored)
         copy.is_subvolume = is_subvolume
         copy.ClearField("conversion_failure")
-        _save(transaction, copy)
+        transaction.save(copy)
 
 
 def forget(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
@@ -270,7 +270,7 @@ def lock(transaction: Transaction, volume: str, node_id: str, wanted: VolumeLock
             raise FailedPrecondition(f"cannot use the volume {volume}", why, "try again when that has finished")
     copy = _editable(transaction, volume, node_id)
     copy.lock.CopyFrom(wanted)
-    _save(transaction, copy)
+    transaction.save(copy)
 
 
 def release(transaction: Transaction, volume: str, node_id: str, operation_id: str) -> None:
@@ -278,7 +278,7 @@ def release(transaction: Transaction, volume: str, node_id: str, operation_id: s
     copy = _editable(transaction, volume, node_id)
     if copy.HasField("lock") and copy.lock.operation_id == operation_id:
         copy.ClearField("lock")
-        _save(transaction, copy)
+        transaction.save(copy)
 
 
 def record_restored(
@@ -326,9 +326,9 @@ def record_restored(
         old.ClearField("replicas")
         old.ClearField("lock")
         old.ClearField("standby")
-        _save(transaction, old)
+        transaction.save(old)
     _end_loss(transaction, new)
-    _save(transaction, new)
+    transaction.save(new)
 
 
 def new_copy(volume: str, node_id: str) -> VolumeCopy:
@@ -339,14 +339,6 @@ def new_copy(volume: str, node_id: str) -> VolumeCopy:
 def _editable(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy:
     stored = copy_on(reader, volume, node_id)
     return new_copy(volume, node_id) if stored is None else copy_of(stored)
-
-
-def _save(transaction: Transaction, copy: VolumeCopy) -> None:
-    stored = transaction.get(VolumeCopy, copy.id)
-    if stored is None:
-        transaction.create(copy)
-    elif stored != copy:
-        transaction.update(copy)
 
 
 def _slots(copy: VolumeCopy, service_name: str) -> list[int]:

@@ -30,15 +30,6 @@ def record_of(reader: StoreReader, repository: str) -> BackupRecord:
     return copy_of(reader.get(BackupRecord, repository) or BackupRecord(id=repository))
 
 
-def put(transaction: Transaction, record: BackupRecord) -> None:
-    """Stores a record, unless it is unchanged."""
-    stored = transaction.get(BackupRecord, record.id)
-    if stored is None:
-        transaction.create(record)
-    elif stored != record:
-        transaction.update(record)
-
-
 def is_node_down(reader: StoreReader, repository: str) -> bool:
     """Returns whether a repository belongs to a volume whose node is down."""
     copies = usable_copies(reader, volume_of(repository))
@@ -60,7 +51,7 @@ def record_removal(transaction: Transaction, node_id: str, volumes: Iterable[str
         if may_have_backups and transaction.get(BackupRecord, record.id) and not volume_exists(transaction, volume):
             times_ms = (transaction.now_unix_ms, record.last.time_unix_ms, record.kept_until_unix_ms)
             record.kept_until_unix_ms = max(times_ms)
-            put(transaction, record)
+            transaction.save(record)
 
 
 def volume_exists(reader: StoreReader, volume: str) -> bool:
@@ -136,7 +127,7 @@ def make_due(transaction: Transaction, repositories: Iterable[str]) -> None:
     for name in repositories:
         stored = transaction.get(BackupRecord, name)
         if stored and policy_in_force(transaction, stored) is not None and transaction.has_room():
-            put(transaction, schedule.due_now(stored, transaction.now_unix_ms))
+            transaction.save(schedule.due_now(stored, transaction.now_unix_ms))
 
 
 def protected_volumes(reader: StoreReader) -> list[str]:
@@ -157,7 +148,7 @@ def replan(transaction: Transaction, repositories: Iterable[str]) -> None:
         if not transaction.has_room():
             return
         if record := _planned(transaction, name, transaction.now_unix_ms):
-            put(transaction, record)
+            transaction.save(record)
         elif transaction.get(BackupRecord, name):
             transaction.delete(BackupRecord, name)
 

@@ -219,7 +219,7 @@ class BackupSaver:
         def write(transaction: Transaction) -> None:
             record = record_of(transaction, IMAGES)
             if backups:
-                records.put(transaction, schedule.succeeded(record, backups[-1], None, transaction.now_unix_ms))
+                transaction.save(schedule.succeeded(record, backups[-1], None, transaction.now_unix_ms))
             elif transaction.get(BackupRecord, IMAGES):
                 transaction.delete(BackupRecord, IMAGES)
 
@@ -345,7 +345,7 @@ class BackupSaver:
             for backup in saved:
                 record = record_of(transaction, backup.repository)
                 policy = records.policy_in_force(transaction, record)
-                records.put(transaction, schedule.succeeded(record, backup, policy, transaction.now_unix_ms))
+                transaction.save(schedule.succeeded(record, backup, policy, transaction.now_unix_ms))
 
         await records.write(self._store, what, settings, write)
         for backup in saved:
@@ -418,7 +418,7 @@ def _set_failure(repositories: Sequence[str], error: StepFailed, transaction: Tr
         record.failure.code = error.cause
         if records.is_node_down(transaction, name):  # The runner waits for the node, and then needs no backoff.
             record = schedule.due_now(record, transaction.now_unix_ms)
-        records.put(transaction, record)
+        transaction.save(record)
 
 
 def _set_retention_failure(repository: str, error: StepFailed, transaction: Transaction) -> None:
@@ -428,20 +428,20 @@ def _set_retention_failure(repository: str, error: StepFailed, transaction: Tran
     record.failure.CopyFrom(schedule.continued(record.failure, why, error.advice, transaction.now_unix_ms))
     record.failure.code = error.cause if error.cause in TARGET_CAUSES else Cause.RETENTION
     record.due_at_unix_ms = record.due_at_unix_ms or record_of(transaction, STATE).due_at_unix_ms
-    records.put(transaction, record)
+    transaction.save(record)
 
 
 def _set_damage(repository: str, error: StepFailed | None, transaction: Transaction) -> None:
     record = record_of(transaction, repository)
     if error is not None:
         record.damage.CopyFrom(schedule.continued(record.damage, error.why, error.advice, transaction.now_unix_ms))
-        records.put(transaction, record)
+        transaction.save(record)
     elif record.HasField("damage"):
         record.ClearField("damage")
-        records.put(transaction, record)
+        transaction.save(record)
 
 
 def _set_pruned(repository: str, transaction: Transaction) -> None:
     record = record_of(transaction, repository)
     record.pruned_at_unix_ms = transaction.now_unix_ms
-    records.put(transaction, record)
+    transaction.save(record)
