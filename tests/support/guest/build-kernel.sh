@@ -3,12 +3,21 @@
 # two cores and 2 GB of temporary disk space. Needs root to install missing packages.
 #
 #   tests/support/guest/build-kernel.sh
+#   tests/support/guest/build-kernel.sh --path    only prints where the kernel for this processor is cached
 set -euo pipefail
 cd "$(dirname "$0")"
 
 config=$PWD/kernel.config
-# As in machine.py: the cache is keyed by the configuration.
-kernel=/var/cache/orch-tests/linux-$(sha256sum "$config" | cut -c1-12)
+# User Mode Linux saves a process's registers in a buffer of a fixed size. The host accepts a buffer that is longer than
+# the processor's XSAVE area, but refuses a shorter one, and the guest then panics. 12 KiB hold AMX's 11,008 bytes.
+# A processor that needs more says so in AT_MINSIGSTKSZ, which includes the XSAVE area, and gets a kernel of its own.
+needed_bytes=$(LD_SHOW_AUXV=1 env true | awk '$1 == "AT_MINSIGSTKSZ:" {bytes = $2} END {print bytes + 0}')
+register_bytes=$((needed_bytes > 12288 ? (needed_bytes + 1023) / 1024 * 1024 : 12288))
+kernel=/var/cache/orch-tests/linux-$(sha256sum "$config" | cut -c1-12)-$register_bytes
+if [ "${1:-}" = --path ]; then
+  echo "$kernel"
+  exit
+fi
 if [ -x "$kernel" ]; then
   echo "build-kernel: $kernel already exists"
   exit
@@ -26,6 +35,12 @@ trap 'rm -rf "$work"' EXIT
 
 echo "build-kernel: building $(basename "$source" .tar.xz)"
 tar --extract --file "$source" --directory "$work" --strip-components 1
+# Newer kernels ask the host for the size, and have no such constant.
+offsets=$work/arch/x86/um/user-offsets.c
+if grep --quiet HOST_FP_SIZE "$offsets"; then
+  sed --in-place "s/(HOST_FP_SIZE, 2696)/(HOST_FP_SIZE, $register_bytes)/" "$offsets"
+  grep --quiet "HOST_FP_SIZE, $register_bytes" "$offsets" || { echo "build-kernel: cannot set HOST_FP_SIZE in this kernel source" >&2; exit 1; }
+fi
 make --directory "$work" ARCH=um KCONFIG_ALLCONFIG="$config" allnoconfig >"$work/log" 2>&1
 while read -r option; do
   grep --quiet --fixed-strings --line-regexp "$option" "$work/.config" || { echo "build-kernel: this kernel source does not support $option" >&2; exit 1; }

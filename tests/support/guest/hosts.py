@@ -42,6 +42,8 @@ _SUBNET = GATEWAY.rpartition(".")[0]
 _PROXY_PORT = 3128
 _BOOT_TIMEOUT_S = 300
 _EMULATION_SLOWDOWN = 10
+_PANIC = "Kernel panic"
+_CONSOLE_LINES = 30
 _CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
@@ -67,6 +69,8 @@ class Host:
     #: Holds the disk and the console log.
     directory: Path
     _kernel: subprocess.Popen[bytes] | None = None
+    #: The position in `console` at which the host was last switched on.
+    _console_start: int = 0
 
     @property
     def name(self) -> str:
@@ -90,6 +94,11 @@ class Host:
         """The file that receives the host's writes."""
         return self.directory / f"{self.name}.disk"
 
+    @property
+    def console(self) -> Path:
+        """The file that receives the console's output of all boots."""
+        return self.directory / f"{self.name}.console"
+
     def power_on(self) -> None:
         """Starts the kernel and returns at once; see `wait_for_boot`."""
         if self.is_emulated and not self.disk.exists():
@@ -100,7 +109,8 @@ class Host:
             f"systemd.hostname={self.name}",
         ]
         command = self._qemu_command(options) if self.is_emulated else self._user_mode_linux_command(options)
-        with (self.directory / f"{self.name}.console").open("ab") as console:
+        with self.console.open("ab") as console:
+            self._console_start = console.tell()
             self._kernel = subprocess.Popen(
                 ["nsenter", f"--net={self.namespace}", *command],
                 stdin=subprocess.DEVNULL,
@@ -113,13 +123,14 @@ class Host:
     def power_off(self) -> None:
         """Cuts the power: data in the host's page cache is lost."""
         if self._kernel is not None:
-            os.killpg(self._kernel.pid, signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # after a panic
+                os.killpg(self._kernel.pid, signal.SIGKILL)
             self._kernel.wait()
             self._kernel = None
 
     def wait_for_boot(self, previous_boot_id: str = "") -> None:
         """Waits until the host answers over SSH with a new boot ID."""
-        label = f"{self.name} boots (see {self.directory}/{self.name}.console)"
+        label = f"{self.name} boots (see {self.console})"
         wait_for(lambda: self._boot_id() not in {"", previous_boot_id}, label, _BOOT_TIMEOUT_S * self.slowdown)
 
     def reboot(self) -> None:
@@ -132,8 +143,9 @@ class Host:
         """Runs a shell command as root in root's home, and returns its standard output.
 
         Raises:
-            AssertionError: `check` is set and the command failed.
+            AssertionError: `check` is set and the command failed, or the host's kernel has panicked.
         """
+        self._check_kernel()
         result = subprocess.run(
             [
                 "nsenter", f"--net={self.namespace}", "ssh", "-F", "none", "-i", self.image / "key",
@@ -146,6 +158,7 @@ class Host:
             timeout=timeout_s * self.slowdown,
             check=False,
         )  # fmt: skip
+        self._check_kernel()
         output, errors = (stream.decode(errors="replace") for stream in (result.stdout, result.stderr))
         assert not check or result.returncode == 0, f"{self.name}: {command} failed:\n{output[-4000:]}{errors[-4000:]}"
         return output
@@ -165,6 +178,17 @@ class Host:
     def install(self) -> str:
         """Installs the release of the working tree with the documented line, and returns the output."""
         return self.run(releases.install_command())
+
+    def _check_kernel(self) -> None:
+        """Fails with the console's last lines if the kernel has panicked since the host was switched on."""
+        if self._kernel is None:
+            return
+        output = self.console.read_bytes()[self._console_start :].decode(errors="replace")
+        if _PANIC in output:
+            # The cause precedes the panic, and a long backtrace follows it.
+            before, _, after = output.partition(_PANIC)
+            lines = [*before.splitlines()[-_CONSOLE_LINES:], *(_PANIC + after).splitlines()[:_CONSOLE_LINES]]
+            raise AssertionError("\n".join([f"the kernel of {self.name} panicked (see {self.console}):", *lines]))
 
     def _boot_id(self) -> str:
         return self.run("cat /proc/sys/kernel/random/boot_id", check=False)

@@ -6,12 +6,12 @@ machine has one CPU and read-only access to the host's files.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import subprocess
 import sys
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 _HERE = Path(__file__).resolve().parent
@@ -38,10 +38,10 @@ busybox poweroff -f
 """
 
 
+@cache
 def kernel() -> Path:
-    """Returns the path of the kernel that ``build-kernel.sh`` builds for the current configuration."""
-    digest = hashlib.sha256((_HERE / "kernel.config").read_bytes()).hexdigest()
-    return CACHE / f"linux-{digest[:12]}"
+    """Returns the path of the kernel that ``build-kernel.sh`` builds for the current configuration and processor."""
+    return Path(subprocess.check_output([_HERE / "build-kernel.sh", "--path"], text=True).strip())
 
 
 @dataclass(frozen=True, slots=True)
