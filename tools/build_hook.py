@@ -1,7 +1,5 @@
 """Adds the man page, the completion scripts and the release's address to the wheel. Hatchling runs this file."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

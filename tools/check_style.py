@@ -3,8 +3,6 @@
 python tools/check_style.py [PATH...]
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

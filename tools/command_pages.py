@@ -4,8 +4,6 @@ Usage: ``python tools/command_pages.py [--check]``. With ``--check``, nothing is
 is 1 if a page is out of date.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

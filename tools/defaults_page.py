@@ -4,8 +4,6 @@ Usage: ``python tools/defaults_page.py [--check]``. With ``--check``, nothing is
 is 1 if the page is out of date.
 """
 
-from __future__ import annotations
-
 import sys
 from itertools import groupby
 from pathlib import Path

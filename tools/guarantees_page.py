@@ -6,8 +6,6 @@ Fails if CI does not check some guarantee on a real cluster, or if pytest misses
 never run.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import io
 import os

@@ -3,8 +3,6 @@
 Usage: ``python tools/man_page.py``.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 

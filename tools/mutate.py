@@ -5,8 +5,6 @@ mutant, so this script compiles them all in behind a switch, and runs only the t
 No file is changed. See "Mutation testing" in docs/internals/development.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import multiprocessing

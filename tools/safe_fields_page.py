@@ -1,7 +1,5 @@
 """Generates docs/internals/safe-fields.md from the options of the fields. A test fails if the page is out of date."""
 
-from __future__ import annotations
-
 import importlib
 from pathlib import Path
 from typing import Final

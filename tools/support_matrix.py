@@ -4,8 +4,6 @@
 descriptions, defaults, labels and flags come from the loader's tables. This file adds the examples and the links.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

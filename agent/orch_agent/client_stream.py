@@ -1,7 +1,5 @@
 """The node's end of a client call that a manager relays, such as `orch exec`: reads input and sends output."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, Protocol

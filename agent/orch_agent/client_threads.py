@@ -1,7 +1,5 @@
 """Runs blocking calls in a separate thread pool for each client or stack, so that none can delay the others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor

@@ -12,8 +12,6 @@ AgentError
     └── HelperTimedOut  a helper process was stopped at its deadline
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Isolates unexpected exceptions, so that a failure on one task, service or network does not stop the agent."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 from typing import Final

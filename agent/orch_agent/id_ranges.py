@@ -1,7 +1,5 @@
 """Assigns ranges of host user and group IDs to tasks that run in a user namespace."""
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
 

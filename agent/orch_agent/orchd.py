@@ -4,8 +4,6 @@ SIGTERM stops the daemon and the manager. Containers, the keeper, the supervisor
 and the next daemon adopts them. If the host is shutting down, or on SIGPWR, the daemon first stops all tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -4,8 +4,6 @@ Either process may be restarted at any time. The client then fails the requests 
 reconnects. Use ``on_connected`` to resynchronise state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

@@ -1,7 +1,5 @@
 """A typed client for the container runtime's supervisor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

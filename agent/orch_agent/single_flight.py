@@ -1,7 +1,5 @@
 """Deduplicates concurrent runs of the same asynchronous work, like Go's `singleflight`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any

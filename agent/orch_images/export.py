@@ -3,8 +3,6 @@
 Layers are written uncompressed and named by diff ID. The store reproduces each layer's original tar byte for byte.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Opens the file, pipe or standard stream that an archive is read from or written to."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -5,8 +5,6 @@ heading in `orch_cli.help.SECTIONS`. Handlers are referenced by name, so that on
 is imported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Helpers for commands: connecting to the cluster, and running an operation on several named objects."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Looks up a command in the command table, parses its arguments and prints help."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@
 only that command. It imports little, because Docker's clients start it for each connection.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -6,8 +6,6 @@ CliError          a failure with a message and an exit status
 ``main`` prints these in the same format as the client's errors.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Only the command modules import this module, so that printing the list of commands does not have to import asyncio.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The help of ``orch`` and of its command groups, and the examples in the help of single commands."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The entry point of ``orch``: runs a command and reports errors."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """The CLI's argparse subclass, and the global options that precede every command."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

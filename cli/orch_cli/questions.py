@@ -3,8 +3,6 @@
 ``--force`` never skips a prompt. It only overrides a safety check.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Suggests what to type instead of an unknown command ("did you mean ...?")."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Sequence
 from typing import Final

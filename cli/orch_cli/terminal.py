@@ -1,7 +1,5 @@
 """Controls the local terminal: raw mode, size, signals and standard input."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

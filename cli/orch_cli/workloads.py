@@ -1,7 +1,5 @@
 """Resolves a name that may refer to either a stack or a service."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 

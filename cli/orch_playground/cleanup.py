@@ -1,7 +1,5 @@
 """Finds and removes the cgroups, mounts and directories of a playground or node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Bootstraps a cluster from a playground's nodes, and queries its managers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager

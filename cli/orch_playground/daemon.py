@@ -1,7 +1,5 @@
 """Starts a node's daemon in the node's namespaces, and queries it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ namespace of the playground's bridge, as ``python -m orch_playground.delay_line 
 ``ready`` once its TAP devices exist, and runs until it is killed, which removes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

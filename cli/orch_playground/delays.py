@@ -1,7 +1,5 @@
 """Adds network latency to playground nodes, by passing their traffic through the `delay_line` process."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping
 from typing import Final

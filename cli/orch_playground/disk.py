@@ -4,8 +4,6 @@ Having its own file system lets a node lose its unsynced data in a simulated pow
 `mount -o loop` sets the autoclear flag, so the kernel frees the loop device together with the last mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Supports a playground's etcd cluster: creates its certificates and command lines, and queries its members."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import shutil

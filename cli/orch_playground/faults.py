@@ -1,7 +1,5 @@
 """Stores the injected network faults in a file, so that later commands can see them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Both serve on the host's loopback address, and run until the playground is removed.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A playground's names, paths and addresses. They are deterministic, so `down` can clean up after a crash."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Creates, extends and removes playgrounds (`up`, `add` and `down`)."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sets up a playground's network: a bridge, a namespace and veth pair per node, and outbound NAT."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

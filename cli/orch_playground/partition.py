@@ -1,7 +1,5 @@
 """Parses partition expressions and applies them as nftables rules in the switch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import permutations, product
 from typing import Final

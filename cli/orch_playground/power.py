@@ -1,7 +1,5 @@
 """Simulates host and process failures by killing, pausing and restarting nodes and their components."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterable
 from itertools import chain

@@ -1,7 +1,5 @@
 """Finds and signals processes. Each is identified by PID and start time, to guard against PID reuse."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """Persists a playground's options and the identities of its daemons."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -5,8 +5,6 @@ while some node serves routes. It detects that from the nodes' files, so it need
 library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

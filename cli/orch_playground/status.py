@@ -1,7 +1,5 @@
 """Builds the table for `orch playground status`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

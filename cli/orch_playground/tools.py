@@ -1,7 +1,5 @@
 """Runs host tools such as ip, nft and nsenter. Their output is never parsed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import site

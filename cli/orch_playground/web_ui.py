@@ -5,8 +5,6 @@ So one process on the host serves the web UI through the sockets of all managers
 is lost.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

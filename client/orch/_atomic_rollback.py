@@ -1,7 +1,5 @@
 """Waits for the rollback with which the leader undoes a failed atomic deploy, and works out what it has changed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The `client.backups` handle, which manages backups to a target outside the cluster."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Callable, Sequence
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Finds what keeps traffic from services that have just been deployed, for `Services.blocked_traffic`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """The entry point of the library: `connect`, and the `Client` that it yields."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The `client.cluster` handle, for operations that concern the whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing, suppress

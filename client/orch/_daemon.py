@@ -1,7 +1,5 @@
 """The client for a node's daemon, `orchd`, which creates, joins, leaves and restores clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

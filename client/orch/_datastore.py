@@ -1,7 +1,5 @@
 """Defines the settings with which a cluster stores its state in an external etcd."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

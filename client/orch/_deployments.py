@@ -1,7 +1,5 @@
 """Defines the results of deploying, stopping, starting and removing stacks."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass

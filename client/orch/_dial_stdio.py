@@ -3,8 +3,6 @@
 The client's end is `orch._connection.ssh`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """The `client.jobs` handle, which lists jobs, starts them and follows their runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Builds an image with this machine's builder, which needs no manager."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

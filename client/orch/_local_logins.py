@@ -1,7 +1,5 @@
 """Reads the registry logins that ``docker login`` has stored on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

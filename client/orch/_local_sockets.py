@@ -1,7 +1,5 @@
 """Long-lived connections to a node's sockets, for a local proxy such as the gateway that acts for many users."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `client.networks` handle, which manages the cluster's networks."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Sends short request-response calls to the agents on nodes, through a manager that relays them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final

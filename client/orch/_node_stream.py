@@ -1,7 +1,5 @@
 """Streams between the client and a node, which a manager relays. Exec, attach, copies and image transfers use them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Coroutine
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The `client.nodes` handle, which manages the cluster's nodes."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """The `client.notifications` handle, which manages the receivers of notifications."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The base class of the handles for stored objects, which implements reading, pagination, writing and removal."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The `client.operations` handle, which lists, follows and cancels the leader's work on volumes."""
 
-from __future__ import annotations
-
 import builtins
 from contextlib import aclosing
 from typing import Any

@@ -1,7 +1,5 @@
 """The `client.registries` handle, which manages the registry credentials that the cluster stores."""
 
-from __future__ import annotations
-
 import builtins
 
 from orch._connection.connection import Connection

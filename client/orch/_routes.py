@@ -1,7 +1,5 @@
 """The `client.routes` handle, for HTTPS routes, their certificates and their traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import time

@@ -1,7 +1,5 @@
 """The `client.secrets` and `client.configs` handles."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

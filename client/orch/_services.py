@@ -1,7 +1,5 @@
 """The `client.services` handle, which manages services and their rollouts."""
 
-from __future__ import annotations
-
 import builtins
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping

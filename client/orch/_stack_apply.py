@@ -1,7 +1,5 @@
 """Sends a stack to the leader: asks the user to confirm new privileges, and retries."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence

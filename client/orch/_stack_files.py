@@ -4,8 +4,6 @@ Every command imports the client, but few commands read a stack file. This modul
 and YAML lazily, as the command table does with commands. This is the client's only lazy import (decision 42).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

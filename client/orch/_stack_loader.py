@@ -4,8 +4,6 @@ If the caller names no files, they are found in the way that Docker Compose find
 module, on first use.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, BinaryIO, Final, NamedTuple

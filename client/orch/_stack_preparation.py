@@ -1,7 +1,5 @@
 """Turns a stack file into the request and the builds of a deploy. `Stacks.deploy` and `Stacks.plan` both start here."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Lists and deletes the volumes of a stack. The leader decides which volumes may be deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

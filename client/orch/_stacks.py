@@ -1,7 +1,5 @@
 """The `client.stacks` handle, which deploys and manages stacks."""
 
-from __future__ import annotations
-
 import builtins
 import os
 import time

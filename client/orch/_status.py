@@ -1,7 +1,5 @@
 """Implements explanations, by reading the state that they describe."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The `client.teams` handle, which manages teams."""
 
-from __future__ import annotations
-
 import builtins
 import shlex
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Reads the time series of resource usage and of HTTP requests that each node records."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The client's end of volume exports, imports, moves and restores. The leader runs them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import aclosing
 from typing import BinaryIO, Final

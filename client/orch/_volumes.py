@@ -1,7 +1,5 @@
 """The `client.volumes` handle, which manages the volumes on the nodes."""
 
-from __future__ import annotations
-
 import builtins
 import os
 from collections.abc import AsyncGenerator, AsyncIterable, Mapping, Sequence

@@ -5,8 +5,6 @@ therefore loads a new snapshot, and reports the objects that are missing from it
 changes, and never a partial snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import Any, Final, NamedTuple, Self

@@ -1,7 +1,5 @@
 """The `client.web_ui` handle, for signing in to the web UI."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch._connection.connection import Connection

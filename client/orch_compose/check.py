@@ -3,8 +3,6 @@
 Each file is checked before merging, so that every message points to a line that the user wrote.
 """
 
-from __future__ import annotations
-
 from orch_compose.attributes.from_settings import PORT_CHECK, ROUTE, VOLUME_X_ORCH, X_ORCH
 from orch_compose.attributes.service import HEALTHCHECK
 from orch_compose.attributes.top import TOP

@@ -4,8 +4,6 @@ This is what ``orch env set`` and the web UI's editor deploy (decision 125). It 
 machine that it runs on. What only a checkout can provide is taken from what runs now.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final

@@ -5,8 +5,6 @@ are relative to the file that contains them. The networks, volumes and other obj
 must be defined in the extending file.
 """
 
-from __future__ import annotations
-
 import os
 import textwrap
 from collections.abc import Callable, Collection

@@ -4,8 +4,6 @@ Only what a stack refers to is recorded. The rest of the client's environment an
 client. Other env files, such as those of services and of included projects, are recorded whole.
 """
 
-from __future__ import annotations
-
 import os
 from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ The leader does the rest: it leaves the unaffected services alone, and keeps the
 secrets and configs. See decision 125.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 The class has its own module so that code which only passes it around need not import the YAML parser.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

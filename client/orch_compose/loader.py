@@ -4,8 +4,6 @@
 `build_stack`, which converts that tree into specs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

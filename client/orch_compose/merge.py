@@ -3,8 +3,6 @@
 Two YAML tags change the rules: ``!reset`` removes a value, and ``!override`` replaces it without merging.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Callable
 

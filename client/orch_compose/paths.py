@@ -1,7 +1,5 @@
 """Resolves relative paths in an extended or included file against that file's directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 `docs/reference/compose.md` describes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

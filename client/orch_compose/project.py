@@ -3,8 +3,6 @@
 The results are recorded in a `Project`, where the service parsers look them up.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

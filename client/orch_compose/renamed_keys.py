@@ -4,8 +4,6 @@
 override a key that another file has under its old name.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orch_compose.attributes.from_settings import X_ORCH

@@ -4,8 +4,6 @@ The routes in a later file or an extending service replace the earlier routes en
 host public by accident. Tagging the new routes with ``!override`` suppresses the warning.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

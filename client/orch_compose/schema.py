@@ -1,7 +1,5 @@
 """The types and constructors that `orch_compose.attributes` uses to describe each Compose attribute."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final, NamedTuple

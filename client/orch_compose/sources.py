@@ -3,8 +3,6 @@
 An included file is a project of its own, with its own directory and variables (Compose Specification, section 14).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

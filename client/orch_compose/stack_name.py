@@ -1,7 +1,5 @@
 """Derives and validates stack names, which become part of hostnames and labels."""
 
-from __future__ import annotations
-
 import enum
 import os
 import re

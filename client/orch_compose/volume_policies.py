@@ -1,7 +1,5 @@
 """Parses a volume's policies, such as ``backup``, from its ``x-orch`` keys or their equivalent labels."""
 
-from __future__ import annotations
-
 from orch_compose.syntax.view import MappingView
 from orch_model.volumes.policies import OFF, POLICIES, Policy, policy_problems
 from orch_proto.specs_pb2 import VolumeSpec

@@ -1,7 +1,5 @@
 """Converts the cluster and its settings to and from the JSON of Docker's ``/swarm`` endpoints."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Implements the filters of ``docker ps``: the valid filter keys, and the matching of containers against them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Builds the JSON that presents a task as a container in ``docker ps`` and ``docker inspect``. Performs no I/O."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from dataclasses import dataclass

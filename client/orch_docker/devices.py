@@ -1,7 +1,5 @@
 """Converts requests for GPUs and other CDI devices between Docker's ``DeviceRequests`` and orch's specs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_docker.documents import Document, Json

@@ -1,7 +1,5 @@
 """Helpers that read and write JSON as Docker does: keys ignore case, null means absent, and times are RFC 3339."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

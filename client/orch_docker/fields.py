@@ -4,8 +4,6 @@ A table is a tuple of `JsonField`, which `read_fields` and `write_fields` apply.
 `JsonField`, `key` is the JSON key and `name` is the name of the protobuf field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Parses and evaluates Docker-style filters, for the Docker API and the command line's ``--filter`` option."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ standalone container therefore stores the client's original text in ``spellings`
 agrees with the spec, so it cannot misrepresent what is actually running.
 """
 
-from __future__ import annotations
-
 import copy
 import ipaddress
 from collections.abc import Iterable, Mapping

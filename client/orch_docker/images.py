@@ -1,7 +1,5 @@
 """Converts images and their build history to the JSON of the Docker Engine API."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Builds the JSON of ``docker info``, which describes the local node and its cluster."""
 
-from __future__ import annotations
-
 import platform
 import time
 from contextlib import suppress

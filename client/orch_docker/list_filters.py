@@ -4,8 +4,6 @@ The Docker API and the command line both use this module. The filters for contai
 ``orch_docker.container_filters``.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import re
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ request as it is would erase those fields. The request is therefore compared wit
 it, and only the differences are applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping, MutableSequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Converts networks to and from Docker's JSON, both for ``/networks`` and in the Swarm format embedded in tasks."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

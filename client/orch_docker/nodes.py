@@ -1,7 +1,5 @@
 """Converts nodes to and from the JSON of the Docker Engine API."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_docker.documents import Document, Json, object_header, omit_empty

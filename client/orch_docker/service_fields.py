@@ -3,8 +3,6 @@
 They follow ServiceCreate in Docker Engine API 1.45, and are built with `orch_docker.fields`.
 """
 
-from __future__ import annotations
-
 import base64
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Converts Docker's service JSON to an orch spec, preserving the stored fields that Docker's format cannot express."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping

@@ -1,7 +1,5 @@
 """Converts orch's services and tasks to the JSON of the Docker Engine API."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 

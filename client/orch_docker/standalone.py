@@ -1,7 +1,5 @@
 """Converts Docker's request to create a container (Docker Engine API 1.45, ContainerCreate) to a spec."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable, Iterator

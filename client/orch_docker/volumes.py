@@ -1,7 +1,5 @@
 """Converts a node's volumes to the JSON of the Docker Engine API."""
 
-from __future__ import annotations
-
 from orch_docker.documents import Json, timestamp_ms
 from orch_proto.node_pb2 import LocalVolume
 

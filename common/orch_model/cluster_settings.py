@@ -1,7 +1,5 @@
 """Validates the settings of a cluster, both when a node creates it and when a manager updates it."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterator

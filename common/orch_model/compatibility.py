@@ -3,8 +3,6 @@
 `docs/reference/compatibility.md` lists what is guaranteed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final

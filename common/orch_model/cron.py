@@ -1,7 +1,5 @@
 """Checks cron expressions and computes their due times. Daylight saving follows the rules of Debian's cron."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo

@@ -5,8 +5,6 @@ refer to the same hardware, so conflicts between tasks are detected by hardware,
 docs/decisions/0090-devices.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Converts protobuf enum values to the lower-case words that appear in output, logs and metrics."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Any

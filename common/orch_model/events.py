@@ -1,7 +1,5 @@
 """Filters cluster events, describes them in words, and builds the events that Docker's clients expect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 

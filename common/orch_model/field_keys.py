@@ -1,7 +1,5 @@
 """Maps the protobuf fields of specs to the keys that users know from stack files."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The module `field_keys` provides the matching keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 

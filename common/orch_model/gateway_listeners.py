@@ -4,8 +4,6 @@ The gateway's standard input is a SOCK_SEQPACKET socket. Each packet is a `Gatew
 file descriptor adds the listener, and a packet without a descriptor removes it.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from dataclasses import asdict, dataclass, field

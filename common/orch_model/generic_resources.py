@@ -4,8 +4,6 @@ A node offers a kind either as a count (``licence=4``) or as named items (``gpu=
 a count, particular items, or both. The rules follow Swarm (SwarmKit: api/genericresource).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

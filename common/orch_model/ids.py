@@ -5,8 +5,6 @@ chosen ID could start with the name of somebody else's service. So a task that a
 reachable gets the successor of the ID of the task that it replaces, and the leader checks that (decision 127).
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

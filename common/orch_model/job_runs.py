@@ -3,8 +3,6 @@
 A run is one execution of a job, with all its tasks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 The client does this when it loses its manager, and the manager does it when it loses a node.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Matches log lines against the search text of a logs request."""
 
-from __future__ import annotations
-
 from orch_proto.node_pb2 import LogsOptions
 
 

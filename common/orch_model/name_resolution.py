@@ -8,8 +8,6 @@ A name must never silently take the place of an ID, nor an ID prefix that of a n
 3. All other matches are equally good. The caller refuses the reference if there are several.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Describes a node's status for display, and classifies the calls that managers relay to nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

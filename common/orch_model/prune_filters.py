@@ -1,7 +1,5 @@
 """Selects the images and volumes that a prune may remove."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -4,8 +4,6 @@ Whole settings are hidden, and not only the stored values, because a stack file 
 Managers and agents both apply this rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import MutableSequence
 
 from orch_model.stored_variables import HIDDEN

@@ -4,8 +4,6 @@ An object has a reconcile error while the leader fails to process it. These stri
 other versions, so they keep the word "fault" that 0.2.0 uses.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto.control_pb2 import Filter

@@ -5,8 +5,6 @@ orch sees only the new names. A label is the user's data and stays as it was wri
 again changes nothing. Code that reads a label finds its name with `written_label`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container
 from typing import Final
 

@@ -3,8 +3,6 @@
 A node is under pressure when it runs low on disk space, inodes or memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

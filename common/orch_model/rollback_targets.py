@@ -1,7 +1,5 @@
 """Finds the release that a stack's rollback returns to. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import filterfalse
 

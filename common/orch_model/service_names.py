@@ -3,8 +3,6 @@
 A service may not have a name that could be mistaken for the name of a task.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The rules for the variables that ``orch env set`` stores with a stack. See decision 125."""
 
-from __future__ import annotations
-
 import enum
 import json
 import re

@@ -3,8 +3,6 @@
 Each column is packed into bytes, so that a manager can relay it without processing each value.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from array import array

@@ -8,8 +8,6 @@ Clients and the gateway turn all three forms into the same field before they sen
 field, so no form can bypass admission.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Iterator
 from functools import reduce

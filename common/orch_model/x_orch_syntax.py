@@ -4,8 +4,6 @@ A value is written in two ways: as YAML in a stack file, and on one line in a la
 formats a stored value for a deploy plan. `orch_model.x_orch_settings` assigns a syntax to each setting.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

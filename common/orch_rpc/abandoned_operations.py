@@ -5,8 +5,6 @@ awaits a future, and then frees their memory, but skips that last step if the fu
 disconnects leaks memory. Decision 77 has the figures.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Generator
 from functools import partial

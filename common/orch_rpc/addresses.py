@@ -1,7 +1,5 @@
 """Parses manager addresses of the form ``HOST`` or ``HOST:PORT``."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The default sink is the process's ordinary log, and `recording_to` installs another. See docs/reference/audit.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Most functions here are a `Describer` for one method, and `method_access.py` ass
 quotes only names and counts, because commands, paths in containers, labels and other values may contain secrets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final

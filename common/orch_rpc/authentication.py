@@ -3,8 +3,6 @@
 `authorization.py` then decides what that caller may do.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import lru_cache

@@ -7,8 +7,6 @@ Handlers get the authenticated caller from `current_call()`. `Call.require_node`
 node, and a handler can set `Call.action` and `Call.privileges` to add details to the audit entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -4,8 +4,6 @@ The file consists of a magic string and the `BackupPart` messages that a manager
 prefix.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 `call_limits.py` applies this budget to every call, so no handler needs a limit of its own. See decision 127.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -4,8 +4,6 @@ Managers and the local socket are exempt from the limits on the number and rate 
 forwarded calls never compete with a flood. Bytes count for the original caller, however a call has arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

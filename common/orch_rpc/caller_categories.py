@@ -13,8 +13,6 @@
 A forwarded call is authorised as its original caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Flag, auto

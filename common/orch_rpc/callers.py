@@ -3,8 +3,6 @@
 Clients use this module too, so it does not import the certificate library.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from enum import StrEnum

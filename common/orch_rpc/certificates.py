@@ -4,8 +4,6 @@ orch uses only EC P-256 keys and SHA-256, so there is nothing to negotiate. The 
 node ID or user name, OU the role and O the cluster ID (SwarmKit: ca/certificates.go).
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import re

@@ -3,8 +3,6 @@
 The credentials for a TLS channel come from `tls.py`, which derives them from an identity.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from pathlib import Path

@@ -7,8 +7,6 @@ is not in the data path, and it sleeps while nobody connects.
 See docs/decisions/0034-limits-on-peers.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -17,8 +17,6 @@ OrchError                  base class: what failed, why, and what to do next
 └── Internal               INTERNAL, others     a bug in orch
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Leads nodes through the steps of a network check, for `orch doctor network` and for the leader's periodic checks."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence

@@ -8,8 +8,6 @@ only prove the node's ID when an admin joins the node to a cluster that was rest
 was rotated.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -6,8 +6,6 @@ without a row is denied, and every option that a row leaves out has the cautious
 Clients read this table too, so it must not import the certificate library or any server code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Serves the Prometheus metrics of a manager or an agent over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import socket

@@ -1,7 +1,5 @@
 """A token-bucket rate limiter with one bucket per key, such as per caller."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final

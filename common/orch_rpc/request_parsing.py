@@ -1,7 +1,5 @@
 """Parses a request and checks it against the limits in `orch_model.request_limits`, without stalling the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final

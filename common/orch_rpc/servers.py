@@ -1,7 +1,5 @@
 """Starting and stopping gRPC servers, and the interceptor that turns raised `OrchError`s into statuses."""
 
-from __future__ import annotations
-
 import asyncio
 import grp
 import inspect

@@ -1,7 +1,5 @@
 """Turns ``ssh://[USER@]HOST[:PORT][/PATH]`` into arguments for the system's ``ssh``."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ A server checks for a new identity on every handshake, so renewed certificates a
 channel keeps the identity that it was created with, so `ManagerChannels` recreates channels when the identity changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -3,8 +3,6 @@
 The matched texts come from gRPC 1.80 and later with BoringSSL. The tests trigger each of them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 #: The reason and advice for when the server aborts the handshake. In TLS 1.3 the server verifies the client's

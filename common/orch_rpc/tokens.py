@@ -5,8 +5,6 @@ DER form, 50 digits) to verify the manager before it sends the token. The manage
 to verify the node. The cluster has one secret per role (SwarmKit: ca/config.go).
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

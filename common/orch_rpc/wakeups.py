@@ -6,8 +6,6 @@ full, the thread blocks until the loop has gone through some 200 iterations, and
 Raft's. Decision 77 has the figures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

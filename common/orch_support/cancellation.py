@@ -5,8 +5,6 @@ group's child, of a gRPC stream that has just broken, or of a ``finally`` block.
 retries would then run for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Parses and detects detach keys: the key sequence that leaves a terminal session without stopping its process."""
 
-from __future__ import annotations
-
 from typing import Final
 
 DEFAULT_KEYS: Final = "ctrl-p,ctrl-q"

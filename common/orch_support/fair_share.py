@@ -1,7 +1,5 @@
 """Shares a limited number of permits so that no client can take them all."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ Use info for what happens in the cluster and debug for the details of a task. Ne
 of an environment variable.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import logging

@@ -5,8 +5,6 @@ device after the file is detached. So these devices use their own range of numbe
 unused. All functions block, and raise OSError on failure.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -3,8 +3,6 @@
 Commands use them to recognise a playground without importing `orch_playground`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Connects standard input and output to a socket, for clients that come through ssh."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -3,8 +3,6 @@
 The parsers raise ``ValueError`` with a user-facing message.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import datetime

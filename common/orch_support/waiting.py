@@ -3,8 +3,6 @@
 See "An idle node" in docs/internals/agent.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The gateway process. orchd starts it and passes the listening sockets through standard input."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource

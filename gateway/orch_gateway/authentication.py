@@ -4,8 +4,6 @@ A local user is identified by the Unix socket's peer credentials, a task by the 
 container, and a remote user by a client certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pwd
 import socket

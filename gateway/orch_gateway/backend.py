@@ -3,8 +3,6 @@
 Every call is made in the name of the HTTP client, and with that client's rights.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

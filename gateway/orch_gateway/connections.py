@@ -1,7 +1,5 @@
 """Accepts the gateway's connections, identifies their clients, and enforces connection limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ Each refresh is a linearizable read with the client's rights, and transfers only
 (docs/decisions/0039-docker-services.md). `docker.polling` decides when a refresh is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

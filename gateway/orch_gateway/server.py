@@ -1,7 +1,5 @@
 """The gateway's main loop: serves the sockets that orchd passes in, until it is idle or orchd exits."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -4,8 +4,6 @@
 directions at that point, so the gateway decrypts the connection into a socket pair instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

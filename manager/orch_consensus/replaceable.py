@@ -3,8 +3,6 @@
 The manager keeps its connections, its store and its unlock key during the switch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace

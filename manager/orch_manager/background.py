@@ -4,8 +4,6 @@ An error in a background service is logged, and the work is retried. It never en
 next leader would fail on the same state. Only the loss of the leadership ends a service.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

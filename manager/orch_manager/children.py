@@ -4,8 +4,6 @@ The children talk to third-party servers, which keeps those servers' responses a
 manager's process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """Injectable sources of time and randomness, which let simulations run deterministically."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Protocol

@@ -3,8 +3,6 @@
 A state directory belongs to etcd if it names an external datastore, and otherwise to the embedded datastore.
 """
 
-from __future__ import annotations
-
 import random
 import shlex
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Translates store and consensus errors into API errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Restricts the files that a process may use, with Landlock, which needs no privileges. See landlock(7)."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import stat

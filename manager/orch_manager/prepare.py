@@ -5,8 +5,6 @@ for the embedded datastore. The process prints a JSON object: `node_id` and `clu
 `error` (as in a `CallError`) with exit status 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -9,8 +9,6 @@ depends on the host that restores the cluster:
   reconnect with their certificates.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

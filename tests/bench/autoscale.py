@@ -5,8 +5,6 @@
 It takes about five minutes, and needs `pip install matplotlib`.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

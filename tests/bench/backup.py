@@ -4,8 +4,6 @@ Both use a directory as the target, and new random data in each round. The times
 `orch backup run` also saves the cluster's state, which the manual commands do not.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

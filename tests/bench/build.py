@@ -11,8 +11,6 @@ python3, such as one from debootstrap. The default is a similar image on busybox
 downloaded. Needs root, busybox-static, docker-registry and dockerd.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """The multi-stage application of build.py: orch's Python client with its dependencies, on this machine's Python."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

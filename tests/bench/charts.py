@@ -3,8 +3,6 @@
 Needs `pip install matplotlib`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

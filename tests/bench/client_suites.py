@@ -9,8 +9,6 @@ Both engines pull stand-ins for the public images from a mirror on loopback. The
 with `--engine orch` is compared with the last run of dockerd.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

@@ -4,8 +4,6 @@ Each volume belongs to a service of its own, and the target is a directory. The 
 until it exits. Each round restores on a new host, which also has to fetch the services' image.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -6,8 +6,6 @@ First, each product lists the same running application: `orch service ls`, and `
 PYTHONPATH=tests tests/isolated.sh .venv/bin/python tests/bench/command_start.py
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """The line with which a benchmark hands a result to `charts.py`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -7,8 +7,6 @@ container's first instruction, and orch from just before the request. Isolation 
 are timed from the first start to the last exit. "Again" repeats a batch a few seconds later.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -10,8 +10,6 @@ and a PID limit. The root is a bind mount, so no variant waits for a disk. The b
 crun rejects hybrid cgroup hosts, so the benchmark runs in a mount namespace without cgroup2.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

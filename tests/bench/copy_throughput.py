@@ -1,7 +1,5 @@
 """Throughput of `orch cp` into a task and out of it, with one large file and with many small ones."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

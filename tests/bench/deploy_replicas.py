@@ -7,8 +7,6 @@ stack rm` is timed until it exits. --peer alternates with `docker stack deploy` 
 alternates between two clusters of three managers, one on each datastore.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -8,8 +8,6 @@ of a pair are close together. --commands adds `COMMANDS`. With --cold, the fork 
 before each command, as if the node had been idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -4,8 +4,6 @@ The client competes with the server for CPU, so the CPU time per query is the be
 The servers are queried alternately. Latency is measured at 15,000 queries per second.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

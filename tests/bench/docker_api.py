@@ -5,8 +5,6 @@ The baseline is dockerd, if it is on PATH. Run as root:
     PYTHONPATH=tests tests/isolated.sh .venv/bin/python tests/bench/docker_api.py
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -4,8 +4,6 @@ Needs dockerd, containerd and runc (tests/scripts/install-dockerd.sh). The daemo
 mount and network namespaces, because Swarm creates bridges and firewall rules. It pulls no images.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -7,8 +7,6 @@ copies the edited file. The commands are `orch deploy`, `docker compose up -d --
 `docker compose build` and `docker stack deploy`. Each product builds on the node that runs the application.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Usage: python tests/bench/event_store.py [--replicas 100 1000] [--rounds 5]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -10,8 +10,6 @@ Swarm and on three servers of Nomad, which start afresh each time and get a writ
 `raft_etcd.py --failovers` compares the embedded datastore alone with etcd.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

@@ -9,8 +9,6 @@ does not hide the difference. The kernel's deferred work, such as removing names
 An idle second costs more here than it will later, because a node looks at the ports of young tasks more often.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

@@ -6,8 +6,6 @@ Runs with `restart_policy.delay: 0s` and with the default of five seconds. The c
 task as RUNNING. Docker Swarm (--peer) cannot watch tasks, so it is polled every 20 ms.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -6,8 +6,6 @@ It counts all of orch's processes and the commands that they start, but not the 
 without a check give the baseline. Checks are counted as the connections opened in the tasks.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -6,8 +6,6 @@ A wake-up is a voluntary context switch of any thread. The gateway has been star
 not scraped. The last case follows the tasks' logs with `orch logs -f`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

@@ -6,8 +6,6 @@ Each directory (by default, parts of /usr) becomes a gzip layer with about 60 Mi
 empty store and new processes, except for dockerd. Needs root, docker-registry, skopeo, podman and Debian's docker.io.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

@@ -10,8 +10,6 @@ packages already. It needs the package registries, so do not run it through test
 Run it once directly, which builds the release and then isolates itself. Each gets a playground with ten tasks.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -6,8 +6,6 @@ The logs of four tasks are filled with access lines, JSON lines, stack traces an
 page cache, which favours grep. Both commands write to a pipe, and orch's time includes the start of the command.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ gets no answer, and the other when both replacements have answered. The count of
 that a replacement refuses before it listens. Each round has new clusters. Compose has only one node.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -3,8 +3,6 @@
 Usage: python tests/bench/manager_deploy.py [REPLICAS ...]
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

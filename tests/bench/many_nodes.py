@@ -17,8 +17,6 @@ On a busy machine, PATIENCE=20 in the environment multiplies the timeouts and th
 bytes then remain meaningful. Acceptance runs use neither that nor a busy machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

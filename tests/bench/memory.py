@@ -7,8 +7,6 @@ The work is a build, a deployment and its removal. The peak is the highest of th
 --peer runs the same tasks on Docker Swarm, which imports their image, and counts dockerd, containerd and the shims.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import threading

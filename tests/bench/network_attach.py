@@ -4,8 +4,6 @@ Runs in a private network namespace. Requests go through the control socket one 
 60 ms pause lets the namespace pool refill and the CPU go idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

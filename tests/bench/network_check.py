@@ -7,8 +7,6 @@ what an idle node uses meanwhile. A group has at most eight nodes, so that is th
 The kernel's deferred removal of namespaces is not counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -5,8 +5,6 @@ usual veth, bridge and VXLAN. Throughput is measured on one TCP connection. Late
 to a task's address and to its service's virtual IP, on persistent and on new connections. Variants are interleaved.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

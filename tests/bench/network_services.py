@@ -4,8 +4,6 @@ The tasks share one network and run on 100 other nodes, so each needs a route. T
 the number of services, so it is timed with ten services and with all of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -4,8 +4,6 @@ Its agents listen on loopback, and get their own mount, PID and cgroup namespace
 for no cloud. Tasks use the `exec` driver, with a chroot that holds only busybox.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

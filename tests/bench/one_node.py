@@ -5,8 +5,6 @@ own, where all addresses of other nodes are local, so they answer its pings. Tim
 longest wait of the agent's event loop and of a DNS query.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

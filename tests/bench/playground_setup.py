@@ -1,7 +1,5 @@
 """A playground for benchmarks, with the image that they run."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

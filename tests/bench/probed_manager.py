@@ -1,7 +1,5 @@
 """A manager process whose CPU time, memory, stalls and log size `many_nodes.py` can read."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

@@ -5,8 +5,6 @@ each request, and never retries. On Swarm, `web` has `endpoint_mode: dnsrr`, bec
 need IPVS, which not every kernel has. Swarm adds a task to DNS and to IPVS in the same step, and removes it likewise.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """The cluster of `many_nodes.py`: real managers, nodes that only speak the protocol, and checks of what they hold."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

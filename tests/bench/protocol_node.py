@@ -1,7 +1,5 @@
 """A node of `many_nodes.py`: it speaks the agent's protocol, but runs no containers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -5,8 +5,6 @@
 The containers only pretend to be a shop, but the requests, the figures and orch's output are real.
 """
 
-from __future__ import annotations
-
 import html
 import http.client
 import os

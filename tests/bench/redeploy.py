@@ -5,8 +5,6 @@ it to a manager and a worker over TLS, as from a laptop, and Compose to a docker
 interleaved. Needs root, busybox-static, dockerd and tests/scripts/install-clients.sh.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

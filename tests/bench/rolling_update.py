@@ -7,8 +7,6 @@ new replica has answered the client. The update runs without a health check, wit
 and with a check whose timing is tuned by hand. Compose replaces containers without waiting for their checks.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -12,8 +12,6 @@ All figures include the kernel's work for the packets that HAProxy sends.
 access_rules: requests per CPU-second with each kind of access rule and web rule, compared with an open route.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

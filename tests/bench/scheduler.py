@@ -3,8 +3,6 @@
 Run: python tests/bench/scheduler.py
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 

@@ -3,8 +3,6 @@
 Importing this module adjusts some defaults, so both ends of a benchmark import it before the rest of orch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

@@ -5,8 +5,6 @@ between the same two pools. Both times run from before the snapshot until the co
 on record. The freeze is the longest gap that a process in the task sees between two sleeps of a millisecond.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Measures the CPU time of `find_problems` for 100 nodes and 2,000 running tasks. The gateway calls it continually."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ clients, which create and remove 480-byte configs without a pause. Every electio
 even changes that are undone at once.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

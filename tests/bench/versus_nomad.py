@@ -7,8 +7,6 @@ deploy and of a removal includes each tool's own command. docs/internals/benchma
 `failover.py --peer` compares the loss of a leader.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

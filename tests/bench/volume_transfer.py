@@ -4,8 +4,6 @@ An import and a move end with the data on disk, so their peers are followed by a
 the commands. It needs sshd (Debian: openssh-server), which it runs on loopback with keys of its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -5,8 +5,6 @@ and the CPU of the gateway and of the leader with 0, 1 and 20 open pages. One pa
 WebSocket clients that make the calls of the overview. With --hold, it only serves the web UI until it is interrupted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -4,8 +4,6 @@ Protobuf encodes numbers and not names, so messages, fields and enum values may 
 a list of names that must stay, and follows field numbers from there.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The files that `record.py` writes for each release. docs/internals/development.md lists them."""
 
-from __future__ import annotations
-
 import io
 import json
 import lzma

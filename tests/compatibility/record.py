@@ -7,8 +7,6 @@ Run it as root, once for each release:
 It replaces tests/compatibility/VERSION. Never run it again for a version that has been released.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """A bare host restores a cluster from the backup target of every release."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

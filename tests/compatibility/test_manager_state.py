@@ -1,7 +1,5 @@
 """A manager continues from the state directory, the etcd prefix and the backup of the previous release."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import lzma

@@ -1,7 +1,5 @@
 """A node continues from the state directory and the run directory of the previous release."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

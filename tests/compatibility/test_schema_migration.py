@@ -1,7 +1,5 @@
 """The previous release's schema is migrated in one transaction, and older state is refused without a change."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """The extreme values of a field: just inside and just outside its limits, and text that is slow or hard to parse."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from functools import partial

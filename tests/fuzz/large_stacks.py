@@ -1,7 +1,5 @@
 """Valid stacks in which several values are extreme at once, so that their costs multiply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from orch_proto import defaults

@@ -5,8 +5,6 @@ object that the control loops or an agent cannot process. Each case starts from 
 alone: ``python -m fuzz.request_fuzzer --only 'Create .*delay_ms'``.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

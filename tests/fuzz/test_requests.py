@@ -1,7 +1,5 @@
 """No value in a request crashes or stalls a manager, or stores something that the loops or an agent cannot process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -10,8 +10,6 @@ After a change to the API, build a new cluster.
 The charts fill as the cluster ages.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -3,8 +3,6 @@
 Usage: ``python tests/scripts/summary.py DIRECTORY SECONDS``. ``tests/scripts/groups.sh`` writes the directory.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import xml.etree.ElementTree as ET

@@ -4,8 +4,6 @@ The servers keep their data and keys in `folder`, so one that is started again o
 A directory needs no server: the nodes of a playground see the host's files.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence

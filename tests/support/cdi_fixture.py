@@ -1,7 +1,5 @@
 """A CDI specification of the shape that `nvidia-ctk cdi generate` writes, over devices that every Linux has."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Whichever `etcd` and `etcdctl` are first on PATH are used. Mark tests that use t
 `tests/run.sh --quick` does not install them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

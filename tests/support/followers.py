@@ -1,7 +1,5 @@
 """What a node learns from the leader's feed, without a session in between."""
 
-from __future__ import annotations
-
 from orch_agent.assignments import AssignmentDelta, Assignments
 from orch_agent.endpoint_topics import EndpointTopics
 from orch_manager.dispatcher.assignments import NodeAssignments

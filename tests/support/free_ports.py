@@ -1,7 +1,5 @@
 """Allocates loopback ports for programs that need their port number in advance."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ pytest-timeout interrupts such a test at an arbitrary line, so its event loops, 
 process therefore tears down all fixtures and runs no further test. With xdist, a new worker takes over the rest.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import hashlib
 import os

@@ -5,8 +5,6 @@ Cgroups are always matched by name, because parallel test processes share them; 
 compares orch's cgroups before and after each group.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

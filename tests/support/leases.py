@@ -1,7 +1,5 @@
 """Holds a lease on a file, as a container can. Others who open it wait for up to 45 s (fcntl(2), "Leases")."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

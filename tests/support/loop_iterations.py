@@ -1,7 +1,5 @@
 """Cancels a coroutine at each iteration of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Waits for a condition in asynchronous tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

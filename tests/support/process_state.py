@@ -1,7 +1,5 @@
 """Keeps tests from changing the process that runs them. All tests of a worker share it, and it has threads."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import importlib

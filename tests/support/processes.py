@@ -1,7 +1,5 @@
 """Child processes for tests that look at them through ``/proc``."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Real HTTP and SMTP servers that record the notifications that they receive."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 import json

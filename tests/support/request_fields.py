@@ -1,7 +1,5 @@
 """Finds every field that a request can have, by walking the definitions of the API."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Puts a service's rollout into a given state, for tests that do not run the orchestrator."""
 
-from __future__ import annotations
-
 from orch_model.services.rollouts import complete_update, forget_update, pause_update, resume_update
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import RolloutUpdate, Service

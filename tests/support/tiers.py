@@ -6,8 +6,6 @@ Plain ``pytest`` runs the fast tier in parallel. With paths, it runs every test 
 PYTEST_DONT_REWRITE, because tools/guarantees_page.py imports this module before pytest starts.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Generator, Iterable

@@ -1,7 +1,5 @@
 """Records the timers of an event loop, so that tests can notice polling without measuring time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

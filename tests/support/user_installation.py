@@ -1,7 +1,5 @@
 """orch as `pip install --user` installs it, outside a virtual environment."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

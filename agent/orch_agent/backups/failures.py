@@ -1,7 +1,5 @@
 """Turns restic's error output into the errors of `BackupCall`. restic 0.14 has one exit status for all of them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A helper process that walks a snapshot to measure it, or a restored directory to make it safe to mount."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 by sending SIGHUP to its process ID, which may be another process's after a reboot.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Final
 

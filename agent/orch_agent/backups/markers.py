@@ -1,7 +1,5 @@
 """Shows whether nodes share a directory target: one creates a file there, and the others must find it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What orch does with a restic repository."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import re

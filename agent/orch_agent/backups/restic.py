@@ -1,7 +1,5 @@
 """Runs one command of restic, 0.14 or later, and ends it if it gets nowhere."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -4,8 +4,6 @@ The `Launch` arrives on the helper's socket, so no secret is on a command line o
 programs and the directories that the launch names. It has no /proc, and no capabilities but those for files.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final, NoReturn

@@ -1,7 +1,5 @@
 """Fills a volume's staging directory from a backup, which is as untrusted as an imported archive."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from orch_agent.backups.messages import FILES_HELPER, FinishRestore

@@ -1,7 +1,5 @@
 """Serves `BackupCall`. backups.proto describes its steps."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Reads the cluster's state from a backup target, on a host that has no cluster yet, and lists its backups."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Sequence

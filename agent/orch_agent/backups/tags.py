@@ -1,7 +1,5 @@
 """Converts between a `SavedBackup` and the time and tags of restic's snapshot."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The supervisor forwards output through pipes that outlive the supervisor process
 to the agent. An attachment therefore survives a restart of the supervisor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Copies files into and out of a container (`orch cp`) with a helper process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """Asynchronous I/O on raw file descriptors (pipes, terminals and sockets)."""
 
-from __future__ import annotations
-
 import array
 import asyncio
 import errno

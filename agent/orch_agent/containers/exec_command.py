@@ -1,7 +1,5 @@
 """Runs a command in a container, connected to the client's terminal or streams (`orch exec`)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Serves client calls that access a container's files: `cp`, `diff`, `export` and `commit`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

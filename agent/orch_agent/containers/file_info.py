@@ -3,8 +3,6 @@
 The container may modify its files at any time while they are inspected.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

@@ -1,7 +1,5 @@
 """Forwards one TCP connection between a client's stream and a port of a task (`orch port-forward`)."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """A helper process that lists a container's processes, with their PIDs inside it and on the node (`orch top`)."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ A writable layer must never be mounted twice. All concurrent calls for one conta
 docs/decisions/0080-files-of-stopped-containers.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -1,7 +1,5 @@
 """Serves the client calls that operate on one of this node's containers, such as exec, cp and attach."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Mapping

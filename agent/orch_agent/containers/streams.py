@@ -1,7 +1,5 @@
 """Forwards the standard streams of a containerised process to and from a client."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import struct

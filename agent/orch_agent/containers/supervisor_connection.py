@@ -4,8 +4,6 @@ The agent's shared connection (`orch_agent.packet_client`) is unsuitable because
 interactive command cannot be retried and must not outlive its client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial

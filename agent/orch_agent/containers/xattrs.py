@@ -4,8 +4,6 @@ User attributes (`user.`), ACLs and file capabilities are copied. Attributes tha
 still copied if the destination cannot store its attributes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

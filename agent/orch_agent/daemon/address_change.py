@@ -5,8 +5,6 @@ for a private network never moves to a public one.
 Host names are left unchanged, as are addresses that were never assigned to an interface (NAT).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

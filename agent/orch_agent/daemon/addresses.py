@@ -1,7 +1,5 @@
 """Chooses a node's listen, advertise and data-path addresses."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

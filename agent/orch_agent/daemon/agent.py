@@ -3,8 +3,6 @@
 `parts` creates most of the components. This module connects them and owns their asyncio tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

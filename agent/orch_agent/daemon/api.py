@@ -1,7 +1,5 @@
 """The daemon's local API, served on a Unix socket. It manages this node rather than the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncIterator, Iterator

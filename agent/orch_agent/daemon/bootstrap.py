@@ -1,7 +1,5 @@
 """Bootstraps a new cluster: its root CA, its join tokens, and the initial Cluster and Node objects."""
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ current certificate. A manager can also request immediate renewal after a role c
 renewal uses a new key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable

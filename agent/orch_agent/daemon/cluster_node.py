@@ -5,8 +5,6 @@ certificate determines the node's role. When a renewal changes the role, the man
 which does not affect the agent and its tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

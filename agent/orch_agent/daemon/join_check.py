@@ -3,8 +3,6 @@
 The check uses only the join port, because a firewall may open the other ports only to hosts that are nodes already.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Demotes a manager before its node leaves the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple

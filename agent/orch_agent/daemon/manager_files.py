@@ -4,8 +4,6 @@ The manager owns its state directory and a directory for its socket, its problem
 the node's certificate and key. The node's other files are closed to it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Starts and supervises the node's manager process, and interprets its exit status."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

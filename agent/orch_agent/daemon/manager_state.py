@@ -3,8 +3,6 @@
 Only the manager package knows the formats and talks to etcd, so a separate process does the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The command-line options and environment variables of ``orchd``."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -12,8 +12,6 @@
 None of these steps requires a leader. If there is none, the node stops its tasks on its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

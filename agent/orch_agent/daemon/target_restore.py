@@ -3,8 +3,6 @@
 The images are loaded before the manager starts. Otherwise tasks would use up their restarts waiting for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress

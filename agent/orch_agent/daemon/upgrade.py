@@ -3,8 +3,6 @@
 The keeper then restarts the process with the new code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

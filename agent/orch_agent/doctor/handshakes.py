@@ -4,8 +4,6 @@ A complete connection would appear in an application's log, and MySQL even block
 do not log in. Like those of `probe_packets`, the functions block, and are meant to run in threads.
 """
 
-from __future__ import annotations
-
 import errno
 import select
 import socket

@@ -4,8 +4,6 @@ Only packets decide whether a path works. The host's firewall rules are read aft
 chains that may have dropped it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

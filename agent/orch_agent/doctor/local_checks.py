@@ -1,7 +1,5 @@
 """Checks the node's own interface, resolvers and service name resolution."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs a function in a task's network namespace. It uses a dedicated thread, because setns affects one thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ In the first step, the node joins a temporary network and probes the paths throu
 probes the other nodes. The last step removes the network. See decision 111.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress

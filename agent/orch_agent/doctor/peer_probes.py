@@ -1,7 +1,5 @@
 """Probes the other nodes of a network check: their hosts, their ports, and their placeholder tasks over the overlay."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

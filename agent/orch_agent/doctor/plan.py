@@ -1,7 +1,5 @@
 """Plans the doctor's temporary network: each node's address and which nodes it probes. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Address, IPv6Network

@@ -5,8 +5,6 @@ The probe host is connected through a veth pair instead, so its packets pass the
 also serves as an outside host to which tasks can connect. None of these packets leaves the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

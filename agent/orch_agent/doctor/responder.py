@@ -1,7 +1,5 @@
 """Responds to other nodes' probes during a network check: echoes datagrams and returns checksums of streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

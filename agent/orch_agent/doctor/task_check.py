@@ -3,8 +3,6 @@
 An inconclusive check yields no finding.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

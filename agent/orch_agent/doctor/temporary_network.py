@@ -4,8 +4,6 @@ The network has one placeholder task on each node, without a container. The netw
 network, so the results also apply to real tasks. If the check includes encryption, the task has a second network.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path

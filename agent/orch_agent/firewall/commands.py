@@ -1,7 +1,5 @@
 """Writes the shell commands that open ports in this host's firewall, for the messages about a closed port."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_agent.firewall.detection import detect_firewalls

@@ -3,8 +3,6 @@
 It reads the kernel's chains, because an installed program, such as Ubuntu's ufw, is often not in use.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Keeps the host's firewall open for a running node: for the other nodes, and for the ports that were agreed to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Decides which rules a node needs in the firewalls of its host. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Adds and removes the rules that open the host's firewall, as far as the administrator has agreed."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Lists the ports on which this node expects connections from other hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address

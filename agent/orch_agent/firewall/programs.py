@@ -1,7 +1,5 @@
 """Runs the programs of the host's firewall, such as ufw and firewall-cmd."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Stores what the administrator has agreed to open in the host's firewall, and which rules orch has added for it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

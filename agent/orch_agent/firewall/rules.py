@@ -1,7 +1,5 @@
 """Writes accept rules in the languages of ufw, firewalld, iptables and nftables. Performs no I/O."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Mapping

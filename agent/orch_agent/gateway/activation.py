@@ -3,8 +3,6 @@
 While the gateway is not running, new connections wait in the listening sockets' queues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

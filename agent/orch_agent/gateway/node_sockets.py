@@ -1,7 +1,5 @@
 """The node's own sockets for the Docker Engine API: ``docker.sock`` and the optional TLS port."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Provides a Docker API socket to each task that requests one. See docs/decisions/0038-gateway-sockets.md."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

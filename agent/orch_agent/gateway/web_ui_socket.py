@@ -1,7 +1,5 @@
 """The socket of the web UI, which is open while the node is a manager."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import dataclass

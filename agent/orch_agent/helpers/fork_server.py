@@ -8,8 +8,6 @@ On it, the server sends the helper's PID and later its exit status. When the age
 is stopped. The server exits when the agent has closed standard input and no helper is left.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import importlib

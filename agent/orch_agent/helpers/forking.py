@@ -1,7 +1,5 @@
 """The agent's connection to the `fork_server`, which it starts on demand and which exits when it is idle."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

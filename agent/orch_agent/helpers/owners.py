@@ -1,7 +1,5 @@
 """Says whom a helper works for, and finds the cgroups and the memory limit that follow from that."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ This is the agent's side of `orch_support.helper_protocol`, and the only way to 
 handles a user's data, so nothing that it sends is trusted: the size and type of each message are checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 An account can put anything into a directory that it owns. So orchd follows no link there, and checks what it reads.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Reads how full the node's disks and memory are."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

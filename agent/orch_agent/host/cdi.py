@@ -3,8 +3,6 @@
 It also works out which device names refer to the same hardware.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

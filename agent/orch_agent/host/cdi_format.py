@@ -1,7 +1,5 @@
 """Parses and validates the specification files of the Container Device Interface (CDI)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, Literal, NamedTuple

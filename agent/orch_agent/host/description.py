@@ -1,7 +1,5 @@
 """Builds the description that a node reports to the leader: its name, platform, resources and kernel features."""
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tests whether the disks under the node's volumes work, by writing to them. See decision 121."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

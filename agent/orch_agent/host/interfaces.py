@@ -1,7 +1,5 @@
 """Lists the host's IP addresses, and chooses the one on which a new cluster should run."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from contextlib import closing, suppress

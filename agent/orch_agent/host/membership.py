@@ -1,7 +1,5 @@
 """Stores the node's cluster membership in a small file that is replaced atomically."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

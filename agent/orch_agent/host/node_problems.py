@@ -1,7 +1,5 @@
 """Detects problems that prevent a node from starting tasks. The node reports them so that the scheduler avoids it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

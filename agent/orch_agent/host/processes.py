@@ -1,7 +1,5 @@
 """Supervises orchd's child processes, and builds the command lines of the processes that the keeper runs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

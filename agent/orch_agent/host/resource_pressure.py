@@ -3,8 +3,6 @@
 Pressure means high usage, as in Kubernetes. It is not the kernel's pressure stall information (PSI).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

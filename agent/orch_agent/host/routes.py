@@ -4,8 +4,6 @@ The node reports them to the leader, so that automatically allocated subnets do 
 networks get IPv6 if the host has no IPv4 route.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

@@ -1,7 +1,5 @@
 """Status messages to systemd: readiness and the watchdog (``sd_notify(3)``, ``sd_watchdog_enabled(3)``)."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

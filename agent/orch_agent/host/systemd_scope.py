@@ -10,8 +10,6 @@ only in leaves (systemd's "Control Group APIs and Delegation")::
 systemd removes the scope when its last process exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import subprocess

@@ -4,8 +4,6 @@ The socket is next to the manager's and has the same owner and mode, so the same
 talks directly to the build process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import struct

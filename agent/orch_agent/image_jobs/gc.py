@@ -7,8 +7,6 @@ Above the high watermark, the collector removes untagged images, then the build 
 images, until disk usage falls to the low watermark.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Runs image jobs, such as pulls and loads, in helper processes, and exchanges archives with them."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

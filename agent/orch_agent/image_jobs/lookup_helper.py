@@ -1,7 +1,5 @@
 """A helper process that asks a registry for an image's digest, or checks credentials with it."""
 
-from __future__ import annotations
-
 from orch_agent.image_jobs.failures import status_code
 from orch_agent.image_jobs.messages import CheckLogin, Resolved, ResolveImage
 from orch_agent.image_jobs.platforms import platform_messages

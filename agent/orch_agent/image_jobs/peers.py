@@ -4,8 +4,6 @@ An image is requested by its ID or by its registry digest. Both cover the config
 archive is fully verified. The image gets only the requested name, whatever names the archive contains.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

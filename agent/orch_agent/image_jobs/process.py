@@ -4,8 +4,6 @@ When the agent stops it, or the client of a build disconnects, it cleans up its 
 `sandbox` before it handles a user's data.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

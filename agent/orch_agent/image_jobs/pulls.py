@@ -1,7 +1,5 @@
 """Pulls the images that tasks need. Tasks that wait for the same image share one pull."""
 
-from __future__ import annotations
-
 import asyncio
 
 from orch_agent.errors import HelperDied, RelayFailed

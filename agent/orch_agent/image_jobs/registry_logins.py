@@ -3,8 +3,6 @@
 The credentials stay in memory, and reach the helper processes over a socket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_model.images.registries import login_name, registry_of

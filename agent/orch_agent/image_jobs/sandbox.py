@@ -1,7 +1,5 @@
 """Sandboxes an image job or a build in a mount namespace that shows only the files it needs (decision 44)."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

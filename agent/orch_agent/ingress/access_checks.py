@@ -9,8 +9,6 @@ A "question" is the subrequest that the proxy sends to a forward-auth service to
 "successor socket" is the Unix socket on which the newest HAProxy process listens.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Writes the proxy's access log to a file, as one JSON object per line. If the disk is too slow, lines are dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

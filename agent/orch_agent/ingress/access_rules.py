@@ -5,8 +5,6 @@ change, and a single command switches a route to different access rules. If a ro
 all its requests are denied. See docs/decisions/0103-access-rules.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from ipaddress import ip_network

@@ -1,7 +1,5 @@
 """Adds, replaces and removes the TLS certificates of a running HAProxy, and keeps their files in sync."""
 
-from __future__ import annotations
-
 from orch_agent.errors import CommandRefused
 from orch_agent.ingress import config, desired
 from orch_agent.ingress.process import HaproxyFiles

@@ -4,8 +4,6 @@ The configuration does not depend on the routes. Routes are stored in maps, and 
 adds at run time, so changing a route normally needs no reload.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ A counter lasts for one second, minute or hour of the clock, and the number of t
 client's count starts again at a known time, whatever the client sends until then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ Normally the network process resets them once the leader marks the node down. Wi
 once the node has been silent for so long that it counts as lost, because the kernel would retransmit for 15 minutes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from orch_agent.network.route_endpoints import RouteEndpoint

@@ -5,8 +5,6 @@ would inject another command. Any value without the expected form is therefore l
 already validated it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import re

@@ -9,8 +9,6 @@ takes a free backend, whose servers are the route's tasks. A server or a backend
 it stays until its open requests have ended.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ treats every HTTP/2 request as if its connection were reused. Without this corre
 request would look healthy.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Anyone may see these pages, so they reveal nothing about the cluster, and they load no other resources.
 """
 
-from __future__ import annotations
-
 from string import Template
 from typing import Final
 

@@ -3,8 +3,6 @@
 They implement the PROXY protocol and the readiness endpoint. See docs/decisions/0105-balancers.md.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 from typing import Final
 

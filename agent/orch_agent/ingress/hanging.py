@@ -3,8 +3,6 @@
 The proxy waits an hour for a response, so its own error counters do not show that a task hangs.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the HAProxy executable on the host, and checks that its version and build options are sufficient."""
 
-from __future__ import annotations
-
 import functools
 import os
 import pwd

@@ -5,8 +5,6 @@ keeper also keeps the listening sockets open, so connections wait while HAProxy 
 sockets as file descriptors, and can read its directory but not change it.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

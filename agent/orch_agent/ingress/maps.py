@@ -3,8 +3,6 @@
 Maps are HAProxy's key-value tables. They contain the routes and the other settings that change without a reload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 

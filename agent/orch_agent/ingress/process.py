@@ -3,8 +3,6 @@
 HAProxy is a child of the keeper (the node's container shim), so it keeps running while the agent restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """The types in which HAProxy's activity is reported: request counters, access log lines and queued requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

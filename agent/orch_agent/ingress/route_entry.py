@@ -4,8 +4,6 @@ The agent writes the value as a `RouteEntry`. The functions here generate the HA
 read its fields.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

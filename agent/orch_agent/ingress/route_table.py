@@ -4,8 +4,6 @@ The maps are changed in an order that never exposes a host with access rules, ei
 wildcard route.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 A connection is tied to one HAProxy process, so the agent notices when that process is replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

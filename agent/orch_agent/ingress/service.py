@@ -4,8 +4,6 @@ A single loop does all the work, and each iteration is called a round. A round t
 state that HAProxy reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

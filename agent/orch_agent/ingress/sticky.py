@@ -5,8 +5,6 @@ sharing state, the routes of a service share a cookie, and two services on one h
 key in a map, so a client can choose only among the tasks that serve the route.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ HAProxy deletes a server's counters with the server, and cannot reset a backend'
 totals, to which it adds the increases of HAProxy's counters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ open requests includes WebSockets and streams. But it counts a server's response
 request that was sent and has neither a response nor an error is therefore still waiting, or has been abandoned.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Requests are redirected and limited in the frontend, so a route's backend does n
 The Lua actions that these rules call are in web_rules.lua.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

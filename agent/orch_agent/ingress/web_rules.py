@@ -6,8 +6,6 @@ headers in Base64, so that HAProxy cannot take any part of them for a command or
 See docs/decisions/0126-web-rules.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64encode
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Keeps the recent events of this node's containers, images and volumes, so that clients can replay and follow them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import time

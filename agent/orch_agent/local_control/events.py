@@ -1,7 +1,5 @@
 """Turns the status changes of this node's tasks into Docker's events, and records those of its images and volumes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Serves a streaming call, such as exec or logs, for a local client without relaying it through a manager."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Restricts a team's members to their own team's objects when they use this node's local API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -5,8 +5,6 @@ manager.
 """
 # ruff: noqa: N802 - gRPC defines the method names
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from types import SimpleNamespace

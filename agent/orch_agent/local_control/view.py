@@ -3,8 +3,6 @@
 Only the objects that the current caller may see are returned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads a container's log files in blocks, while they grow and are rotated."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the logs on this node that a logs request asks for, and reports up to when their lines have expired."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping

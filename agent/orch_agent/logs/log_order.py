@@ -1,7 +1,5 @@
 """Merges the logs of several tasks in timestamp order."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The metadata that says which task wrote a log, and the selectors that find logs by it. See decision 102."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

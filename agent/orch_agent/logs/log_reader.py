@@ -1,7 +1,5 @@
 """Reads and follows container logs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """Parses the records of a log file, which is in Docker's json-file format, and reassembles split lines."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Decides which log files a node deletes. Performs no I/O."""
 
-from __future__ import annotations
-
 import heapq
 import os
 from collections import defaultdict

@@ -4,8 +4,6 @@ Clients get short time slices of the thread in round-robin order. A reader that 
 lines uses no time slice, and a reader whose caller has disconnected gets no further ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator

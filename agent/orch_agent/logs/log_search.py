@@ -1,7 +1,5 @@
 """Searches a log for a fixed string, without parsing the records that cannot contain it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from ctypes import c_char_p, c_size_t, c_void_p

@@ -3,8 +3,6 @@
 The work is done by generators that can be interrupted frequently, so that `log_scheduler` can share one thread fairly.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass

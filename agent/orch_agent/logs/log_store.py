@@ -3,8 +3,6 @@
 Each log has its own directory, with a metadata file that says which task wrote it (its origin).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -3,8 +3,6 @@
 A clock can be set back, so a log is not necessarily sorted by time, and a binary search would miss lines.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from typing import Final

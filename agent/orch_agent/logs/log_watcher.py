@@ -1,7 +1,5 @@
 """Uses inotify to wake the readers that follow a log when the log changes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

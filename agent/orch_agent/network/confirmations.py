@@ -5,8 +5,6 @@ with the set's ID when the network process has the set, and `Confirmations.appli
 too. A later ID replaces an earlier one that is still waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -5,8 +5,6 @@ because tunnels and cloud networks often carry less than their interfaces claim,
 oversized packets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Collection

@@ -3,8 +3,6 @@
 The only I/O is one MTU lookup.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Computes the overlay MTU: the MTU of the data-path interface minus the encapsulation headers."""
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import struct

@@ -8,8 +8,6 @@ several seconds. A peer that does not answer those either counts as lost, and th
 peer's tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

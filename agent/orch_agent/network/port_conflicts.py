@@ -1,7 +1,5 @@
 """Checks whether published ports are free on this node or used by another process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

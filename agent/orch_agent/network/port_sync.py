@@ -1,7 +1,5 @@
 """Keeps the published ports in the network process in sync with the services that are assigned to the node."""
 
-from __future__ import annotations
-
 from msgspec import structs
 
 from orch_agent.assignments import AssignedObjects

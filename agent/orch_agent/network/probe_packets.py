@@ -4,8 +4,6 @@ All functions block, by default for about a second, and are meant to run in thre
 namespace of the thread that created it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Sends requests to the network process in a valid order, and logs the requests that it refuses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 

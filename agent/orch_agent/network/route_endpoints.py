@@ -1,7 +1,5 @@
 """Finds the tasks to which this node can send the requests for a service's routes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Remembers the ports that were sent to the network process, and turns changes into requests. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from msgspec.structs import replace

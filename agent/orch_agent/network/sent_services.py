@@ -7,8 +7,6 @@ Every patch gives its service a new version number, and names the version that i
 a different version of a service than expected, the service is sent again in full.
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
 from collections import Counter

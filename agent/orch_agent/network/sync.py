@@ -9,8 +9,6 @@ The full state is compared with the network process's digest after a reconnect, 
 periodically, and whenever requests may have been sent out of order. Only what differs is sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Unlike ``system df``, this runs automatically, so it examines only a limited number of files.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Measures the CPU usage of the tasks that the leader asks about, for autoscaling."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Measures the disk space used by images, writable layers, volumes, the build cache, partial downloads and logs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Agent metrics are named ``orch_agent_*``. Container metrics use cAdvisor's names
 unchanged. Container counters are read only during a scrape.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 All figures are counts, so they can be added up across time steps and across nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from orch_agent.observability.usage_tiers import (

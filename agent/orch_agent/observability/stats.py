@@ -1,7 +1,5 @@
 """Reads container resource usage from the runtime and caches it for one second."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Samples the resource usage of the node and its tasks, and the requests to routes, and saves their history."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

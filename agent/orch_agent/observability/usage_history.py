@@ -3,8 +3,6 @@
 It covers the last hour at a fine resolution, the last day at a coarse one, and the last week by the hour.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Stores time series at three resolutions, called tiers: fine for an hour, coarse for a day, and hourly for a week."""
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The default directories of a rootless orchd, following the XDG Base Directory Specification."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

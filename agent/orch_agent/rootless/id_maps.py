@@ -1,7 +1,5 @@
 """Builds the user namespace's ID maps. Root maps to the user, and other IDs map to the user's subordinate IDs."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shlex

@@ -3,8 +3,6 @@
 When it exits, the kernel destroys the PID namespace and kills everything that orchd started.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -4,8 +4,6 @@ It holds no cluster state. It writes the ID maps, starts slirp4netns, forwards s
 killed, the kernel kills orchd and every container.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -4,8 +4,6 @@ The desired forwards are reconciled with those that slirp4netns reports, so a mi
 automatically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping

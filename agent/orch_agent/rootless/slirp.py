@@ -3,8 +3,6 @@
 It works in user space, because an unprivileged user cannot create interfaces on the host.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Handles the short request-response calls that a manager sends over the session stream."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -4,8 +4,6 @@ The session ends when the stream breaks, when the leader closes it, or when an a
 a backoff, the agent reconnects and receives a COMPLETE set. Tasks keep running in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Sequence

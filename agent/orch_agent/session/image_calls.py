@@ -1,7 +1,5 @@
 """Answers the request-response calls about this node's images, such as list, inspect, tag and remove."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Serves the streaming calls about images, which carry an archive or report progress."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Streams the logs of this node's tasks to a client."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping

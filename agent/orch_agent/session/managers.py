@@ -4,8 +4,6 @@ The leader is tried first if it is known. A manager that fails moves to the back
 costs one attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 MAX_MANAGERS = 64  # Limits the list that a manager can send. Real clusters have far fewer.

@@ -1,7 +1,5 @@
 """Reports requests that were denied on this node's local sockets to the cluster's audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

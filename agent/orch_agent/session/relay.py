@@ -3,8 +3,6 @@
 Calls that target a container are served by `orch_agent.containers`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager, nullcontext
 

@@ -1,7 +1,5 @@
 """Computes the backoffs, timeouts and heartbeat times of the agent's session with the leader. Performs no I/O."""
 
-from __future__ import annotations
-
 import random
 
 from orch_model.nodes import reconnect_spread_s

@@ -1,7 +1,5 @@
 """Answers the request-response calls about this node's volumes, such as list, create, prune and remove."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatchcase

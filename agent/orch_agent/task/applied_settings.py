@@ -4,8 +4,6 @@ The assigned task can be newer than its container: the leader may send new resou
 standalone container, while the container is waiting to start or running.
 """
 
-from __future__ import annotations
-
 from orch_agent.errors import TaskFailure
 from orch_agent.task.context import TaskContext
 from orch_agent.task.dependencies import TaskDependencies

@@ -7,8 +7,6 @@ A task that serves routes may wait longer than the default delay, but only for c
 HAProxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

@@ -4,8 +4,6 @@ The event loop's thread enters the namespace for the one call that creates the s
 Other threads are not affected, as long as they read /proc/thread-self/net instead of /proc/net.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

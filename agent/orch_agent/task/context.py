@@ -1,7 +1,5 @@
 """Defines `TaskContext`, which gives each task controller access to the node's shared components."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Containers outlive the agent, which may die between any two steps. A new control
 previous one stopped, from the task's record, the runtime's container and the status that the leader knows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import signal

@@ -3,8 +3,6 @@
 They are saved with the task, so a restarted agent can finish an interrupted start without the leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

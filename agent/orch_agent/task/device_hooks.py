@@ -3,8 +3,6 @@
 As in the OCI runtime specification 1.2, the failure of such a hook is only logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

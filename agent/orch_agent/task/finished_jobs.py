@@ -4,8 +4,6 @@ Task records do not survive a reboot. Without this module, a job that completed 
 reported as lost after a reboot and run again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Container

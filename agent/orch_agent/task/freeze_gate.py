@@ -4,8 +4,6 @@ Starting a container, or copying files into one, would write to the volume durin
 would use up its timeout while the container is frozen.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager

@@ -7,8 +7,6 @@ A service's task gets no traffic until its first probe passes, so it is probed m
 starts. Most of those failures do not count, which leaves a slow starter all the time that its settings give it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A service's task counts as running once it is healthy, and fails when it is unhe
 container is only reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs a service's post_start and pre_stop hooks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

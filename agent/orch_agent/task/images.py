@@ -1,7 +1,5 @@
 """Finds the image of a task on this node, in a registry or on another node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ record on disk, which protects its writable layer, its image and its volumes fro
 See docs/decisions/0079-containers-own-their-files.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Collection

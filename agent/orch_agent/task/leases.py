@@ -10,8 +10,6 @@ So the leader never mistakes an old report of a fence for a current one after it
 fence.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping

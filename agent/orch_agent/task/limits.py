@@ -1,7 +1,5 @@
 """Updates the resource limits of a running container."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure

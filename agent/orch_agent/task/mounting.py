@@ -1,7 +1,5 @@
 """Mounts the file systems that a task needs on the node before its container exists."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

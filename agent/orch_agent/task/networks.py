@@ -1,7 +1,5 @@
 """Attaches tasks to their networks, and detaches them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Keeps a container from being started or deleted while a file copy has the container's writable layer open."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

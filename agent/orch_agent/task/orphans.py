@@ -4,8 +4,6 @@ A container is orphaned if a new leader does not know it. The cluster may then h
 lacks the container, so the user may never have removed it. See docs/decisions/0079-containers-own-their-files.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

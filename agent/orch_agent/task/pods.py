@@ -5,8 +5,6 @@ target counts as running once its sidecars run. The target leaves the load balan
 target exits unexpectedly, the supervisor kills its sidecars, even while the agent is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from weakref import WeakValueDictionary

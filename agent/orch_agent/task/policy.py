@@ -1,7 +1,5 @@
 """Checks a task's privileges against the rules of this node and of the task's team, and finds its quota group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The kernel has no notification for a new listening socket, so the node polls: of
 less and less. A status is reported only if the ports have changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

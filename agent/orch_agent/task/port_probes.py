@@ -3,8 +3,6 @@
 Users of every role can read a probe's output, so the output never quotes the task's response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

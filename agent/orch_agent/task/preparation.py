@@ -4,8 +4,6 @@ Files are prepared in a thread while the network is being attached. Both steps a
 restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Maps the quotas of teams to the runtime's quota groups: cgroups that contain all of a team's tasks on a node."""
 
-from __future__ import annotations
-
 from orch_model.access.teams import TeamsByName, has_quota
 from orch_runtime.names import GROUP_PREFIX
 

@@ -4,8 +4,6 @@ Records are stored in the run directory, a tmpfs, so they disappear on reboot al
 knows that a task has started but its record is gone, the task is reported as lost and never started again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

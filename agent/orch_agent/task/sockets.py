@@ -1,7 +1,5 @@
 """Reads the TCP sockets of a task's network namespace, through sock_diag(7) or from /proc/PID/net/tcp and tcp6."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Lets clients attach to a container between its creation and its start, so that they miss no output."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

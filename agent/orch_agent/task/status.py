@@ -1,7 +1,5 @@
 """Maintains a task's observed status and reports every change."""
 
-from __future__ import annotations
-
 import copy
 import signal
 import time

@@ -1,7 +1,5 @@
 """Stops a container. Failed steps are only logged, because the container's exit is awaited regardless."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

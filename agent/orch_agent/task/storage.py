@@ -4,8 +4,6 @@ A service's task loses its layer when it ends, and its anonymous volumes unless 
 see `orch_agent.logs`. A standalone container keeps all three between its runs; see `kept_containers`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable

@@ -1,7 +1,5 @@
 """Lets the threads of `orchd` measure directory trees without walking them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A helper process that measures directory trees, in which containers may have created any number of files."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import closing, suppress

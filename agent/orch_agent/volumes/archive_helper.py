@@ -4,8 +4,6 @@ The process can reach only the volume's directory. If the request has `exact` se
 `Report` contains a fingerprint of the data, with which the copy is verified.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

@@ -3,8 +3,6 @@
 It reads the caller's input frames, sends progress, and ends the call with a result or an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """A helper process that mounts or populates a volume, which an unreachable file server can block indefinitely."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -6,8 +6,6 @@ and are never removed recursively, so nothing here can delete remote data. Only 
 mounted file system.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

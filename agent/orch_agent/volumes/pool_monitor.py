@@ -1,7 +1,5 @@
 """Keeps the node's btrfs pool mounted, and keeps enough free space in it for the tasks that write to it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Tasks may change the directory meanwhile. Memory use grows only with the number of files that have several hard links.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Serves the leader's `SnapshotCall`, which manages a node's volume snapshots. node.proto describes its messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

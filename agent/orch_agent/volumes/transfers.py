@@ -3,8 +3,6 @@
 node.proto describes the messages of these calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

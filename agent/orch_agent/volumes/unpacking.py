@@ -5,8 +5,6 @@ outside the directory, a path through a symlink, a device node (except in a move
 refused. Memory use does not grow with the archive.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Kills tasks whose writable layer has outgrown its limit."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Finds the images, containers, networks and volumes that the node's tasks still use, so that nothing removes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from weakref import WeakKeyDictionary
 

@@ -5,8 +5,6 @@ A finished task is replaced in the same slot and at the same address, following 
 leader has acknowledged is left alone, because the leader may have moved the slot to another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from orch_model.ids import successor_id

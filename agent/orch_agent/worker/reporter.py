@@ -3,8 +3,6 @@
 Replacement tasks that the agent created while offline are reported too, ahead of their statuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice

@@ -7,8 +7,6 @@ Without a leader, the worker replaces finished tasks itself. Such a replacement 
 it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping

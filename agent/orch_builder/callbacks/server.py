@@ -3,8 +3,6 @@
 A build process has no connection to a manager, so it calls the agent over a root-only socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

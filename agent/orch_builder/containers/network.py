@@ -4,8 +4,6 @@ The network process creates it like the network of a single-task stack. It has o
 loopback, other networks and the cloud metadata address are unreachable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import threading

@@ -3,8 +3,6 @@
 The backups are stored at the backup target, which is a bucket, SFTP server or shared directory outside the cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import Final

@@ -3,8 +3,6 @@
 ``orch backup target set`` and ``orch cluster restore`` share these options.
 """
 
-from __future__ import annotations
-
 import argparse
 
 from orch_cli.errors import UsageError

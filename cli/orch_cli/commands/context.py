@@ -1,7 +1,5 @@
 """``orch context``: manages saved connections to clusters."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import os

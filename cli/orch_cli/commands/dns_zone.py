@@ -1,7 +1,5 @@
 """``orch dns-zone``: manages the DNS zones in which the cluster answers ACME DNS-01 challenges."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Coroutine

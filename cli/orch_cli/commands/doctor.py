@@ -1,7 +1,5 @@
 """``orch doctor``: examines etcd, the network between nodes and the routes, and reports problems."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """``orch env``: sets, lists and removes the variables that are stored with a stack."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Coroutine, Mapping, Sequence

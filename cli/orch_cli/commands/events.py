@@ -1,7 +1,5 @@
 """``orch events``: shows the cluster's past and new events, or the audit records of all managers."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch inspect``, and the ``inspect`` command of each group: prints the details of objects."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

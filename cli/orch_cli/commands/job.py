@@ -1,7 +1,5 @@
 """``orch job``: lists jobs, runs them and shows their history."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """``orch logs``: prints the output of services and tasks, collected from all nodes that run them."""
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import os

@@ -1,7 +1,5 @@
 """``orch network``: manages networks."""
 
-from __future__ import annotations
-
 import argparse
 import ipaddress
 from functools import partial

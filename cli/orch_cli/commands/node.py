@@ -1,7 +1,5 @@
 """``orch node``: lists, updates and removes nodes."""
 
-from __future__ import annotations
-
 import argparse
 from contextlib import suppress
 from functools import partial

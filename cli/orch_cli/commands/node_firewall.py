@@ -1,7 +1,5 @@
 """``orch node firewall``: shows what a host's firewall must let in, and opens or closes it."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

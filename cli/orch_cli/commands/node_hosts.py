@@ -1,7 +1,5 @@
 """``orch node add|upgrade``: installs or upgrades orch on hosts through ssh (decision 93)."""
 
-from __future__ import annotations
-
 import argparse
 from contextlib import AsyncExitStack
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch notify``: manages the receivers that are notified when a problem appears or clears."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

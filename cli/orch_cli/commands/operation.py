@@ -1,7 +1,5 @@
 """``orch operation``: lists, follows and cancels the moves, restores, failovers and backups of volumes."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

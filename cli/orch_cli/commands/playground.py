@@ -1,7 +1,5 @@
 """``orch playground``: a whole cluster on this machine, for experiments and failure testing."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """``orch rebalance``: spreads replicas evenly over the nodes."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

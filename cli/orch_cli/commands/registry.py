@@ -1,7 +1,5 @@
 """``orch registry``, ``orch login`` and ``orch logout``: manages the cluster's registry credentials."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import sys

@@ -1,7 +1,5 @@
 """``orch rollout`` and ``orch rollback``: follow and control the rollout of a stack or a service."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch route``: lists the HTTPS routes of all services, and prints the local CA's root certificate."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Both groups share these handlers. They work alike, except that a secret's data cannot be read back.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """``orch service``: lists, scales, restarts and removes services."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

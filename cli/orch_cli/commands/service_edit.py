@@ -1,7 +1,5 @@
 """``orch service create|update``: builds a service's spec from command-line flags and applies it."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """``orch status`` and ``orch explain``: lists the cluster's problems, and explains an object's state."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterator, Sequence

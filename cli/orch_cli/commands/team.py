@@ -1,7 +1,5 @@
 """``orch team``: manages teams, which own stacks, and their permissions and quotas."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """``orch ui``: opens the web UI in a browser, and signs the user in with a one-time code."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import html

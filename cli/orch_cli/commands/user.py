@@ -1,7 +1,5 @@
 """``orch user``: creates, renews, lists and removes the users who connect with a certificate."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

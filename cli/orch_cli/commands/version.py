@@ -1,7 +1,5 @@
 """``orch version``: prints the versions of the client and the daemon."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch volume``: manages the volumes on nodes."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``orch volume export|import|move|restore|failover``: copies the data of volumes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Creates and extracts the tar archives of ``orch cp``, following Docker's rules for destination names."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The ``--detach-keys`` option: the key sequence that ends a session but leaves its process running."""
 
-from __future__ import annotations
-
 import argparse
 
 from orch_cli.errors import UsageError

@@ -3,8 +3,6 @@
 They are converted to the body of Docker's container creation request, so that they behave as in ``docker run``.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Forwards input and output between the user and a process in a task."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

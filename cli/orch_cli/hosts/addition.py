@@ -1,7 +1,5 @@
 """Adds hosts to a cluster through ssh, for ``orch node add`` and ``orch cluster init`` (decision 93)."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from typing import Final

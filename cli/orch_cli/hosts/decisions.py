@@ -3,8 +3,6 @@
 These are pure functions. `orch_cli.commands.node_hosts` does the I/O.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Collects facts about a host, such as its OS and kernel features, before orch is installed or upgraded."""
 
-from __future__ import annotations
-
 import base64
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Shows what a host's firewall must let in, and asks for the consent to open it (decision 110)."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Sequence
 

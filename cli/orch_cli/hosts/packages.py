@@ -1,7 +1,5 @@
 """Finds this version's Debian package for a host, and installs it there (decision 128)."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hashlib

@@ -4,8 +4,6 @@ The login shell only starts ``sh``. Scripts and their data are sent on its stand
 command line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import getpass

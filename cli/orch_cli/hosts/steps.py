@@ -1,7 +1,5 @@
 """The steps that ``orch node add`` and ``orch node upgrade`` share, such as refusing a host and waiting for it."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import time

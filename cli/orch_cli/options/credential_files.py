@@ -3,8 +3,6 @@
 Error messages never quote the content, because it is secret.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

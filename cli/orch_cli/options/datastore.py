@@ -1,7 +1,5 @@
 """The options that choose where the managers keep the cluster's state."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

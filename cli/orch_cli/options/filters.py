@@ -1,7 +1,5 @@
 """The ``--filter`` option of the commands that list or prune objects."""
 
-from __future__ import annotations
-
 import argparse
 
 from orch_cli.errors import UsageError

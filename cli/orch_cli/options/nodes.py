@@ -1,7 +1,5 @@
 """The options that select a node, or set its addresses and availability."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads stack files, and declares the options that deploy, plan and config share."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Iterator, Sequence

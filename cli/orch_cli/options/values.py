@@ -1,7 +1,5 @@
 """Parsers for option values that several commands share: ``NAME=VALUE`` pairs, times and durations."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

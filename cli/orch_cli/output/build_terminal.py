@@ -1,7 +1,5 @@
 """Build progress on a terminal: one line per step, redrawn in place, with the latest output of running steps."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

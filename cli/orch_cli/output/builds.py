@@ -1,7 +1,5 @@
 """Build progress output in the style of BuildKit."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import deque

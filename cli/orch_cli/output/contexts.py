@@ -1,7 +1,5 @@
 """Exports a context (a cluster's addresses and credentials) to a file, for another user or machine."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shows the progress of a deploy as a live terminal view, a plain log or JSON lines."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -1,7 +1,5 @@
 """Formats the health of an external etcd, for ``orch cluster info`` and ``orch doctor``."""
 
-from __future__ import annotations
-
 from orch_cli.output.listing import table_lines
 from orch_cli.output.units import format_memory
 from orch_proto.control_pb2 import DatastoreEndpoint, DatastoreInfo

@@ -5,8 +5,6 @@ The output may contain text from stack files, images and nodes. ``main`` wraps s
 terminal. Only `write_control` and a stream's ``buffer`` bypass the escaping.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import TextIO

@@ -1,7 +1,5 @@
 """Rows for tables of images."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from orch_cli.output.listing import Column, Listing, short_id

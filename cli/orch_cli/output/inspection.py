@@ -1,7 +1,5 @@
 """The options and output of ``inspect`` and other commands that describe single objects."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Prints lists of objects according to ``--format`` and ``--quiet``."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Prints the findings of network checks, for ``orch doctor``, deploys and joins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 

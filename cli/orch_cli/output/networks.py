@@ -1,7 +1,5 @@
 """Lists the services and tasks that are attached to a network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from orch_model.templates.placeholders import slot_name

@@ -1,7 +1,5 @@
 """Prints cluster objects as JSON, or as indented text for ``inspect --pretty``."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

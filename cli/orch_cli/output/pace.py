@@ -1,7 +1,5 @@
 """The rate limit for progress lines when the output is not a terminal, as in a CI log."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: Work that takes less than this many seconds gets no line of progress.

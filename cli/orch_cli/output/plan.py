@@ -1,7 +1,5 @@
 """Formats the changes to a stack that ``orch deploy`` makes or ``orch plan`` predicts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Describes a service's published ports and the client address that its tasks see."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_cli.output.tasks import join_ports

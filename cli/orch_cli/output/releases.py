@@ -1,7 +1,5 @@
 """Describes the releases of a stack: its history, and what a failed deploy has left behind."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Describes the routes of services that a command has changed: their URLs, and what is wrong with them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import orch

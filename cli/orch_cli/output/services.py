@@ -1,7 +1,5 @@
 """Formats the rows of service lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Formats the rows of task lists, using Docker's terms."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

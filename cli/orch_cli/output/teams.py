@@ -1,7 +1,5 @@
 """Formats a team for ``orch team ls|inspect``: as a table row, as fields for scripts, and as text."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Parses and renders the Go templates of ``--format``, compatibly with Docker's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final

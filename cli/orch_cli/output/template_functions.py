@@ -1,7 +1,5 @@
 """The functions of ``--format`` templates: Go's built-in ones, and those that Docker adds."""
 
-from __future__ import annotations
-
 import json
 import operator
 import re

@@ -1,7 +1,5 @@
 """Shows the progress of image and volume transfers."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

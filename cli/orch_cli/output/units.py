@@ -1,7 +1,5 @@
 """Formats times and sizes as Docker does."""
 
-from __future__ import annotations
-
 import time
 
 from orch_support.clock import now_unix_ms

@@ -1,7 +1,5 @@
 """Support for commands that wait for convergence: their options, timeout, Ctrl-C and exit statuses."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -5,8 +5,6 @@ converted back like a request from Docker's client, which preserves the settings
 flags that Docker lacks are applied last, directly to the spec.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 from collections.abc import Iterator, Mapping, Sequence

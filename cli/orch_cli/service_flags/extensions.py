@@ -3,8 +3,6 @@
 They change the spec directly, instead of its form in Docker's format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Docker's format has no field for this, so these values are applied directly to the spec.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError

@@ -1,7 +1,5 @@
 """The table of Docker's flags for ``service create|update``, with the field of the spec that each sets."""
 
-from __future__ import annotations
-
 from argparse import SUPPRESS
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Parses flag values into parts of Docker's ``ServiceSpec``. The parsers raise `ValueError` for invalid text."""
 
-from __future__ import annotations
-
 import csv
 import os
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 A run builds one platform on one node. The node caches the steps that an earlier attempt has finished.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

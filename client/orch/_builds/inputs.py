@@ -1,7 +1,5 @@
 """Prepares a build's inputs on the client: checks out Git contexts, and loads SSH key files into agents."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

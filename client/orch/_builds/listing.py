@@ -3,8 +3,6 @@
 `BuildListing` describes the format of the entries.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

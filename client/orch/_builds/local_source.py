@@ -1,7 +1,5 @@
 """A `BuildSource` that supplies a build with the files, secrets, SSH agents and logins of the client's machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

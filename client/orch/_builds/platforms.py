@@ -3,8 +3,6 @@
 The *default node* is the node that builds when none is chosen. See decision 106.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import replace

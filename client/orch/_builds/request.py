@@ -1,7 +1,5 @@
 """Encodes a build as the JSON request that the builder on a node receives."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

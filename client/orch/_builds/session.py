@@ -1,7 +1,5 @@
 """Runs a build on a node: the client side of the protocol in `orch_model.builds.session`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import stat

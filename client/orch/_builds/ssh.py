@@ -1,7 +1,5 @@
 """Forwards SSH agents to build steps. Private keys never leave the client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress

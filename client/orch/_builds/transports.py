@@ -1,7 +1,5 @@
 """Connects a build session to a builder: through the local node's socket, or through a manager's relay."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

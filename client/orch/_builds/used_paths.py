@@ -5,8 +5,6 @@ context is narrowed only if every source is a literal path or a simple wildcard.
 source with a variable, selects the whole context.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -6,8 +6,6 @@ its cost is capped: it skips values that are too expensive to expand, whereas `o
 exact.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import ChainMap

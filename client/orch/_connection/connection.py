@@ -1,7 +1,5 @@
 """Defines `Connection`, the gRPC stubs that all handles of a `Client` share."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

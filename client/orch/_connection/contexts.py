@@ -9,8 +9,6 @@ A context contains either the managers' addresses and a user certificate, or an 
 Export and import use the same self-contained format.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

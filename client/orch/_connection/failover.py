@@ -5,8 +5,6 @@ idle, the channel therefore probes the manager with an empty linearizable read, 
 reach a quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping

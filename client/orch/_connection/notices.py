@@ -1,7 +1,5 @@
 """Defines notices: messages that tell the user about problems which do not end a call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Lets a proxy, such as the gateway, make calls on behalf of a user whom it has authenticated."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from orch._connection.connection import Metadata

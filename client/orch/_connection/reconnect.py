@@ -1,7 +1,5 @@
 """Retries calls and reopens long-running streams after a manager has failed or the leader has changed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable

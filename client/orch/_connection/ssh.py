@@ -5,8 +5,6 @@ which runs ``orch system dial-stdio`` on the node. Before it relays any data, th
 failure as a line of JSON on standard error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

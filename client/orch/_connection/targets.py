@@ -1,7 +1,5 @@
 """Resolves a ``--host`` value, the environment and the saved contexts to the cluster that the client connects to."""
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import replace

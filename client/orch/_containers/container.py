@@ -3,8 +3,6 @@
 See docs/decisions/0041-standalone-containers.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The `client.containers` handle, which creates and finds standalone containers."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import AsyncIterator, Mapping, Sequence

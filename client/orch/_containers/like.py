@@ -1,7 +1,5 @@
 """Derives the spec of a one-off container from a service, as ``docker compose run`` does."""
 
-from __future__ import annotations
-
 import copy
 import posixpath
 from collections.abc import Callable, MutableSequence

@@ -1,7 +1,5 @@
 """Connects standalone containers and services to networks, and disconnects them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from orch._connection.connection import Connection

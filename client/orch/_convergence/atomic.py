@@ -1,7 +1,5 @@
 """Follows the progress of an atomic release: a deploy that the leader rolls back entirely if it fails."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable

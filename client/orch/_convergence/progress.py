@@ -1,7 +1,5 @@
 """Defines the progress of a single service, as it is reported to the user during a wait."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field

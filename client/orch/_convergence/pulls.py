@@ -1,7 +1,5 @@
 """Polls nodes for the progress of image downloads, which is not recorded in the store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Waits until removed stacks, services and other objects have actually disappeared from the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress

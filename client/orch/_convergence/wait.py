@@ -3,8 +3,6 @@
 A manager computes the status of the services and decides the outcome. The client only adds the timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import time

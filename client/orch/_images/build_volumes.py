@@ -1,7 +1,5 @@
 """Predicts the volumes of the images that a deploy would build, for its plan."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Distributes an image between nodes without a registry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

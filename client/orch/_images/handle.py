@@ -1,7 +1,5 @@
 """The `client.images` handle, which manages the images on the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import shlex

@@ -4,8 +4,6 @@ A step that runs again produces a different layer. Without these images, an unch
 node's cache lacks its steps: after a prune, on another manager, or for another team.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 When one of the stack's images is the base of another, the build is pinned to exactly that base image.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence

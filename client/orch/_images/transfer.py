@@ -1,7 +1,5 @@
 """Runs a long call on a node, such as an image load or pull, and reports its progress."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
 from contextlib import aclosing

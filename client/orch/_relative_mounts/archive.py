@@ -3,8 +3,6 @@
 All functions block. They raise `OSError` for a file that cannot be read.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Decides what becomes of each relative mount: a bind mount, shipped content or a volume. See decision 124."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

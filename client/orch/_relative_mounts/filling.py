@@ -1,7 +1,5 @@
 """Creates the volumes that replace writable directories, and fills each once from its local directory."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Iterator

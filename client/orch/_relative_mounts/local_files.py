@@ -3,8 +3,6 @@
 The functions block, except `streamed`. They raise `OSError` for a file that cannot be read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -1,7 +1,5 @@
 """Replaces the relative mounts of a stack before it is deployed or planned, and tells the user what became of them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Reads a file or directory that a deploy ships: lists it, hashes it, and streams it as a tar archive."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

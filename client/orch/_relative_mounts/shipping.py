@@ -4,8 +4,6 @@ An image is tagged with the digest of its content, so a deploy uploads only the 
 decision 124.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The `client.tasks` handle, which inspects and controls the containers of individual tasks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager

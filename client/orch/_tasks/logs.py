@@ -1,7 +1,5 @@
 """Reads and follows the logs of tasks, for `Tasks.logs`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Forwards the TCP connections of a local port to a task, with a separate `NodeStream` for each connection."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

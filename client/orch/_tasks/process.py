@@ -1,7 +1,5 @@
 """Defines `Process`, the client's connection to the standard streams of a process in a task."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final, Self

@@ -1,7 +1,5 @@
 """Samples the resource usage of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The tables of Compose attributes under a service's ``deploy`` key, with orch's level of support for each."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.schema import (

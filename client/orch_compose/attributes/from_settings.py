@@ -4,8 +4,6 @@ The table for services is generated from the settings in `orch_model.x_orch_sett
 the volume policies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

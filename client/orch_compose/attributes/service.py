@@ -1,7 +1,5 @@
 """The tables of a service's Compose attributes, with the allowed YAML types and orch's level of support for each."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.attributes.deploy import DEPLOY, DEVICE_REQUEST

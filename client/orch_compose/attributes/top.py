@@ -1,7 +1,5 @@
 """The tables of Compose attributes at the top level of a file, including networks, volumes, secrets and configs."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.attributes.from_settings import VOLUME_X_ORCH

@@ -1,7 +1,5 @@
 """Translates a service into one container of a pod."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final

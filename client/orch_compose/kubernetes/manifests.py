@@ -1,7 +1,5 @@
 """Translates a whole stack into Kubernetes objects, and writes them as YAML for ``kubectl apply``."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Translates a service's DNS names, published ports and routes into Kubernetes Services and Ingresses."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Translates a service and its sidecars into a Kubernetes pod template."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

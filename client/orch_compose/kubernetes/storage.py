@@ -1,7 +1,5 @@
 """Translates mounts, secrets and configs into a pod's volumes, with their PersistentVolumeClaims and ConfigMaps."""
 
-from __future__ import annotations
-
 import base64
 import posixpath
 from typing import Final

@@ -5,8 +5,6 @@ field that is still set at the end was not translated, and is reported as left o
 therefore reported without any change to this package.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Mapping

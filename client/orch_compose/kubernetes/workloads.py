@@ -1,7 +1,5 @@
 """Translates a service's mode into a Deployment, a DaemonSet, a Job or a CronJob."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Parses a service's ``build`` attribute into the description of an image build."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Parses ``command``, ``entrypoint``, ``post_start`` and ``pre_stop``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from orch_compose.syntax.encoding import valid_text

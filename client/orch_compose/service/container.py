@@ -1,7 +1,5 @@
 """Builds a service's ``ContainerSpec`` from its attributes in the stack file, and parses ``logging``."""
 
-from __future__ import annotations
-
 import re
 import signal
 from typing import Final

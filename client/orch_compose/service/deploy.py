@@ -1,7 +1,5 @@
 """Parses ``deploy``: mode, restart policy, updates and placement."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.syntax.nodes import ScalarNode

@@ -1,7 +1,5 @@
 """Parses ``devices``, ``gpus``, reserved devices and ``device_cgroup_rules``."""
 
-from __future__ import annotations
-
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.view import MappingView
 from orch_model.devices import ALL, is_qualified, parse_request

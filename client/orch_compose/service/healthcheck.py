@@ -1,7 +1,5 @@
 """Parses ``healthcheck`` and ``x-orch.healthcheck``."""
 
-from __future__ import annotations
-
 from orch_compose.syntax.nodes import ListNode, MapNode, ScalarNode
 from orch_compose.syntax.view import MappingView
 from orch_model.ingress.parsing import tcp_ports, tcp_targets

@@ -1,7 +1,5 @@
 """Parses a service's ``volumes``, ``tmpfs``, ``secrets`` and ``configs``."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Mapping
 

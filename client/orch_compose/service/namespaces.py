@@ -1,7 +1,5 @@
 """Parses the namespace attributes: ``pid``, ``ipc``, ``uts``, ``cgroup`` and ``userns``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.syntax.view import MappingView

@@ -1,7 +1,5 @@
 """Parses a service's ``networks`` and ``network_mode``."""
 
-from __future__ import annotations
-
 import ipaddress
 
 from orch_compose.project import DEFAULT_NETWORK, Project

@@ -1,7 +1,5 @@
 """Assembles pods by joining each sidecar to the service that its ``network_mode: service:NAME`` refers to."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 Strings such as ``8080:80`` are split by ``syntax.short_forms.parse_ports``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.project import Project

@@ -1,7 +1,5 @@
 """Parses the relations between services: ``links`` and ``depends_on``."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from orch_compose.syntax.nodes import ListNode

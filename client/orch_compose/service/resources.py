@@ -1,7 +1,5 @@
 """Parses ``deploy.resources``, ``blkio_config`` and legacy limits such as ``mem_limit``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.syntax.view import MappingView

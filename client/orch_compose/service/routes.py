@@ -1,7 +1,5 @@
 """Parses ``x-orch.routes``, the host names and paths whose HTTPS requests go to a service."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orch_compose.project import KEPT_DATA, Project

@@ -1,7 +1,5 @@
 """Parses ``cap_add``, ``cap_drop``, ``sysctls``, ``privileged`` and ``security_opt``."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

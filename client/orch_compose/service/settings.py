@@ -3,8 +3,6 @@
 The settings are defined by the table in `orch_model.x_orch_settings`.
 """
 
-from __future__ import annotations
-
 from orch_compose.syntax.view import MappingView
 from orch_model.access.task_access import socket_access
 from orch_model.renamed_keys import check_one_name_each

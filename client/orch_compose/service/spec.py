@@ -1,7 +1,5 @@
 """Assembles a ``ServiceSpec`` from the attributes of a service."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.project import Project

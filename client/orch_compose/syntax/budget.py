@@ -3,8 +3,6 @@
 YAML aliases, port ranges, ``extends`` and ``include`` can all turn a small input into a huge one.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_compose.syntax.nodes import ListNode, Mark, Node, ScalarNode

@@ -3,8 +3,6 @@
 ``docker stack`` treats quotes and comments as part of the value. ``format: raw`` selects that behaviour.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Final

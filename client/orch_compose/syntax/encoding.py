@@ -1,7 +1,5 @@
 """Decodes stack files and env files, which are not always UTF-8."""
 
-from __future__ import annotations
-
 import codecs
 import re
 

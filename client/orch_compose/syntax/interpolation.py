@@ -4,8 +4,6 @@ Interpolation runs after YAML parsing and before merging. It applies to all valu
 be nested (``${A:-${B:-c}}``). ``$$`` is a literal dollar sign, as is a ``$`` that is not followed by a name.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass, field

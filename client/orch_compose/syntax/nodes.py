@@ -1,7 +1,5 @@
 """The syntax tree of a stack file. Every node records its file and line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

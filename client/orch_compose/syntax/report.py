@@ -1,7 +1,5 @@
 """Collects errors and warnings during loading, so that one run reports all of them."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from dataclasses import dataclass, field

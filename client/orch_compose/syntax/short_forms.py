@@ -3,8 +3,6 @@
 The parsers take plain strings and raise ``ValueError`` with a user-facing message.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Typed access to a mapping in a stack file. Invalid values are reported and then treated as missing."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Final

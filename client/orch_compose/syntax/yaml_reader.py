@@ -5,8 +5,6 @@ itself, because PyYAML follows YAML 1.1: ``22:22`` would be a base-60 number, ``
 keys would silently overwrite each other.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import TYPE_CHECKING, Final

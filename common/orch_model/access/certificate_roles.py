@@ -4,8 +4,6 @@ They are kept apart from the certificate code, so that the gateway can use them 
 library.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -5,8 +5,6 @@ prevent split brain. Only the privileges and mounts that are listed here as harm
 added later cannot bypass the fence by accident. See decision 120.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_model.access.privileges import (

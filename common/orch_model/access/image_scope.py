@@ -3,8 +3,6 @@
 Managers and nodes apply the same rule.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from orch_model.access.teams import (

@@ -3,8 +3,6 @@
 Admission applies these rules to a sample task, and the node applies them again to the real task.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -3,8 +3,6 @@
 Managers and nodes apply the same rules.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from typing import Any, Final

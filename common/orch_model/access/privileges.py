@@ -6,8 +6,6 @@ same way, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``, ``device:
 ``bind-ro:/proc``.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Iterable
 from typing import Final

@@ -3,8 +3,6 @@
 docs/guides/privileges.md explains the privileges.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Such a task gets a socket of its own, with a role and a team, instead of the node's socket.
 """
 
-from __future__ import annotations
-
 import posixpath
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ These rules decide who owns a new object, the data of a volume, and the name of 
 name of a team, or as an empty string for the administrators.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

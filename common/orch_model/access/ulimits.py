@@ -1,7 +1,5 @@
 """The ulimits that a team may set for tasks and build steps."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto import defaults

@@ -1,7 +1,5 @@
 """Why a step of a backup has failed."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The names and passwords of the restic repositories at a backup target (decision 100)."""
 
-from __future__ import annotations
-
 import hmac
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Which backup targets are valid."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

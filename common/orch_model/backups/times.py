@@ -1,7 +1,5 @@
 """Chooses backups by their time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Parses build cache options as Docker's clients and Compose write them: ``type=registry,ref=NAME,mode=max``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 #: Options that only tune BuildKit's cache format. orch's cache always has every stage, and never fails a build.

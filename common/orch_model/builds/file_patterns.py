@@ -6,8 +6,6 @@ No pattern causes exponential backtracking. The text between two stars has a fix
 does not lead to a match, no later one does. Atomic groups therefore commit to the first occurrence.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 In this module, a *base* of a build is any image that it uses, whether in ``FROM``, in ``from=`` or as a named context.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter

@@ -23,8 +23,6 @@ in both directions and start with a four-byte connection number. The build is ca
 Both sides validate what they receive.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from socket import socket

@@ -1,7 +1,5 @@
 """The description of an image build, as given by ``orch build`` or a stack file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import PurePath

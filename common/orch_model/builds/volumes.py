@@ -1,7 +1,5 @@
 """Finds the volumes that a build's image will declare, so that a plan can name them before the image exists."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

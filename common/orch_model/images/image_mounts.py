@@ -1,7 +1,5 @@
 """The images that a container needs: its own, and those that it mounts."""
 
-from __future__ import annotations
-
 from orch_model.images.shipped import is_shipped
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_IMAGE, Mount

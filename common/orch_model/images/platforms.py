@@ -3,8 +3,6 @@
 Sources: OCI image specification, image-index.md, "Platform Variants"; containerd's normalisation and matching rules.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import Final

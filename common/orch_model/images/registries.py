@@ -1,7 +1,5 @@
 """Registry names, and the names under which nodes receive registry logins."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final

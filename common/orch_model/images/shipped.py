@@ -1,7 +1,5 @@
 """The layout of the images that hold a stack's shipped files and directories. See decision 124."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto.types_pb2 import Mount

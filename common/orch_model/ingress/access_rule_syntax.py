@@ -3,8 +3,6 @@
 Clients normalise these values, and managers and nodes accept only the normalised form.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 A host with access rules is called *protected*. See docs/decisions/0103-access-rules.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 from copy import deepcopy
 from typing import Final

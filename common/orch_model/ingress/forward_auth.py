@@ -3,8 +3,6 @@
 The proxy enforces the same rules in access_checks.lua.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Lists routes for display, each with its service and the certificate of its host."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections.abc import Callable, Iterable, Mapping

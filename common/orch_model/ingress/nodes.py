@@ -1,7 +1,5 @@
 """Decides which nodes serve routes."""
 
-from __future__ import annotations
-
 from orch_model.services.constraints import first_violated
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import IngressConfig

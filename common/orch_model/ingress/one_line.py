@@ -1,7 +1,5 @@
 """Parses the one-line syntax for routes that command-line flags and service labels use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, MutableSequence
 from itertools import pairwise

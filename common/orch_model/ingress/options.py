@@ -3,8 +3,6 @@
 Stack files, flags, labels, deploy plans and help are all derived from this table.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Parses the hosts, paths and ports of routes as users write them in stack files, flags and labels."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Error messages never quote any of the file's content.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Reads and validates the settings for trusted proxies and load balancers in front of a cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_network

@@ -1,7 +1,5 @@
 """Parses and validates the `rate_limit` of a route, which limits the requests of each client."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Validates the `headers` of a route, which the proxy sets on or removes from the responses of its tasks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

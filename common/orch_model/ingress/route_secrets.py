@@ -3,8 +3,6 @@
 A route's reference does not give the secret to any task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ revision, and no other owner can take what it claims. It *serves* what it claims
 `orch_manager.releases.routes_and_ports` has the rules that change this state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_model.enums import protocol_name

@@ -3,8 +3,6 @@
 The module also decides which hosts a team's domain covers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import chain

@@ -4,8 +4,6 @@ Managers and nodes both validate hosts and paths, because they end up in HAProxy
 or a newline would inject another command.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Address families, and the UDP ports that carry task traffic between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_proto import defaults

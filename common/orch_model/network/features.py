@@ -5,8 +5,6 @@ The deploy plan, the allocator and the scheduler share these rules. Networks and
 ``link:eth0`` and ``vlan`` also satisfies ``link:eth0.10``, because VLAN interfaces are created on demand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -3,8 +3,6 @@
 Each node reports its routes in its description. A network whose subnet overlapped such a route would hide it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Its tasks answer on published ports and can reach the outside, but not each othe
 the first such task and removes it after the last. No spec refers to it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_model.network.features import HOST, NONE

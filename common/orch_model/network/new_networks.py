@@ -3,8 +3,6 @@
 The decision is written into the network's spec when the network is created, and is never revised.
 """
 
-from __future__ import annotations
-
 import copy
 import ipaddress
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Chooses a task's primary network. Routes and published ports lead there, and so does the task's host name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_model.network.features import DIRECT_DRIVERS

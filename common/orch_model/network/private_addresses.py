@@ -1,7 +1,5 @@
 """Recognises private addresses, and advises a host that cannot reach a cluster because it uses them."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_network
 from typing import Final
 

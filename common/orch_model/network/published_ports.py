@@ -1,7 +1,5 @@
 """Detects conflicts between published ports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final

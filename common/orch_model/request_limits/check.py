@@ -3,8 +3,6 @@
 The checks are generators that yield None every millisecond or so, which lets a server run other calls in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, NamedTuple

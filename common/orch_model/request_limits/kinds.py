@@ -3,8 +3,6 @@
 Each kind can say why a value is refused, and never quotes a refused text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The named request limits that protobuf fields refer to in their options. See orch_proto/options.proto."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Final
 

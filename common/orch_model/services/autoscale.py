@@ -1,7 +1,5 @@
 """The rules for ``x-orch.autoscale`` that managers and clients share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto import defaults

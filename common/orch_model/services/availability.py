@@ -1,7 +1,5 @@
 """Finds the dependency that probably makes a service fail. Deploys and `orch status` use the same rule."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from typing import Final
 

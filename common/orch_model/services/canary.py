@@ -1,7 +1,5 @@
 """Rules of canary releases that managers and clients share. See docs/decisions/0068-canary-releases.md."""
 
-from __future__ import annotations
-
 from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
 from orch_model.services.rollouts import has_paused_update, is_rolling_forward

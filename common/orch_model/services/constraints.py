@@ -4,8 +4,6 @@ The semantics follow Swarm (SwarmKit: manager/constraint/constraint.go). The ope
 case-insensitive, and all constraints must hold. A missing label counts as an empty string, so it satisfies !=.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

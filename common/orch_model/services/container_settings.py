@@ -3,8 +3,6 @@
 Admission applies these rules, so that a node never rejects an accepted service because it cannot parse a setting.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import math

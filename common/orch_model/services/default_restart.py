@@ -5,8 +5,6 @@ is finished when it exits with code 0, but is still restarted after a crash or a
 in `may_finish`, because only the stack file shows whether a service has a ``deploy`` section.
 """
 
-from __future__ import annotations
-
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_ON_FAILURE
 

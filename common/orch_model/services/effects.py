@@ -3,8 +3,6 @@
 Each field declares its effect with the option `(effect)`; see orch_proto/options.proto.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import reduce
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Names what a task cannot safely share with the task that replaces it: data, host ports, addresses and devices."""
 
-from __future__ import annotations
-
 import posixpath
 
 from orch_model.enums import protocol_name

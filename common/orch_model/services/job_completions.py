@@ -3,8 +3,6 @@
 Every run has its own ``spec_version``, so the tasks of earlier runs never count.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Validates and expands the journald log driver's ``tag`` option, which may contain Docker's placeholders."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Rules derived from a service's spec: its mode, slots, task count and update monitoring period."""
 
-from __future__ import annotations
-
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task

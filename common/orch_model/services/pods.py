@@ -8,8 +8,6 @@ The target is usually the main service, and messages for users call it that. The
 names another sidecar. A sidecar's task names the task of its target in `target_task_id`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses and validates HTTP and TCP health checks, which the node performs itself instead of running a command."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Final

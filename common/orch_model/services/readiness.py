@@ -4,8 +4,6 @@ The leader puts the result in `Task.port_wait`, and the task's node does the wai
 docs/decisions/0116-readiness.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The states of a task that a rebalance moves to another node, and their descriptions for users."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto import objects_pb2 as objects

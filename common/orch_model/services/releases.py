@@ -3,8 +3,6 @@
 Only a successful revision of a service, or a successful release of a stack, can be restored by a rollback.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from typing import Final

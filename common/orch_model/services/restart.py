@@ -6,8 +6,6 @@ policy's delay. After that, the delay doubles up to a maximum. Running for ten m
 does a clean exit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

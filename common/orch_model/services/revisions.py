@@ -5,8 +5,6 @@ A service stores two revisions: the *latest* in `Service.spec`, and the *previou
 *new revision*.
 """
 
-from __future__ import annotations
-
 from orch_model.services import effects
 from orch_model.services.modes import is_job
 from orch_model.services.rollouts import forget_update, set_wait

@@ -7,8 +7,6 @@ A single crash does not fail a change, because many applications exit until thei
 restarted. See docs/decisions/0096-rollout-evaluation.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds what a user should know about a change to a service, even if it has succeeded. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from shlex import join
 

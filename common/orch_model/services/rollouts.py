@@ -6,8 +6,6 @@ also has an *update*, which is either a rolling update or a rollback. See docs/d
 The functions that return None change the service that they are given, so pass them a copy of a stored service.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Checks the schedule of a job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_model.cron import timing_problems

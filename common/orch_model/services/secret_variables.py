@@ -3,8 +3,6 @@
 A spec contains only the names of such secrets, never their values.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

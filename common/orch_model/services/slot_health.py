@@ -5,8 +5,6 @@ this classification, so they agree on what has happened in a slot. They differ o
 passes as `SlotCriteria`. See docs/decisions/0115-service-status.md.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -3,8 +3,6 @@
 Each run, from a start to the exit, is a separate task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_model.services.modes import is_standalone

@@ -1,7 +1,5 @@
 """How long a task keeps serving after it was told to stop. See "The stop delay" in docs/guides/publishing.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Counts the tasks of a service. Lists, progress displays, the Docker API and the metrics all show these figures."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable
 
 from orch_model.services.job_completions import count_slots

@@ -5,8 +5,6 @@ stores them as ordinary settings, and `ServiceSpec.inferred` records which ones 
 decides which services qualify, in `orch_manager.stacks.update_defaults`.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import Final, NamedTuple
 

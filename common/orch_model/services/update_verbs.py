@@ -1,7 +1,5 @@
 """The actions that an `UpdateRequest` can ask for. On the wire, each except a plain update is a separate flag."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from orch_proto.control_pb2 import UpdateRequest

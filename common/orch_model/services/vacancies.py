@@ -1,7 +1,5 @@
 """Determines why a slot has no running task. Deploys and `orch status` use the same rules."""
 
-from __future__ import annotations
-
 from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.restart import has_outlasted_history, is_clean_exit
 from orch_proto import defaults

@@ -1,7 +1,5 @@
 """Classifies what a stored service represents, such as a replicated service, a job or a standalone container."""
 
-from __future__ import annotations
-
 import enum
 
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone

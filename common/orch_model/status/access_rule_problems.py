@@ -1,7 +1,5 @@
 """Finds the protected hosts whose forward-auth service cannot answer, or whose passwords are being guessed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -3,8 +3,6 @@
 See decision 101.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Finds the backups that are paused, have failed, are overdue or are damaged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from shlex import quote

@@ -1,7 +1,5 @@
 """Reports the problems that the leader's network checks have stored on the nodes, and the stacks that they affect."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Final

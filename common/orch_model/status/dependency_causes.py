@@ -1,7 +1,5 @@
 """Attributes the failures of a service, such as a reverse proxy, to a dependency that is down or still starting."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from shlex import quote

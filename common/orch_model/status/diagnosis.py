@@ -1,7 +1,5 @@
 """The checks of `orch doctor` for etcd, subnets and routes. Network probes are evaluated in `network_problems`."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields

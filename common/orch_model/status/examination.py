@@ -1,7 +1,5 @@
 """The measurements from a test of the network between the nodes, as `orch doctor network` runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

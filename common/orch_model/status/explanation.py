@@ -4,8 +4,6 @@ An explanation has three parts. The past comes from the events of the object and
 from its tasks. The problems are those from `orch status` that concern the object.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Finds volumes that have recently failed over, and volumes whose automatic failover does not work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_model.events import FAILED_OVER

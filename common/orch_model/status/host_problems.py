@@ -1,7 +1,5 @@
 """Turns what the nodes have found in the check of their hosts into the problems and notes of `orch status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from shlex import quote
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds the scheduled jobs whose runs fail, are missed or are blocked."""
 
-from __future__ import annotations
-
 from shlex import quote
 
 from orch_model.job_runs import active_run, describe_run

@@ -5,8 +5,6 @@ between two nodes counts only for the first check that it fails, and paths that 
 few nodes as possible.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace

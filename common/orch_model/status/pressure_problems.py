@@ -1,7 +1,5 @@
 """Describes the disk pressure and memory pressure that nodes report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from shlex import quote

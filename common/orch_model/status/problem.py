@@ -1,7 +1,5 @@
 """Defines `ClusterProblem`, the record of something that needs attention, and helpers for its wording."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import asdict, dataclass, field, fields

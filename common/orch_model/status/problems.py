@@ -4,8 +4,6 @@ This module has the rules for nodes, managers, deploys and volumes. The rules fo
 and those for routes in `route_problems`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from shlex import quote

@@ -3,8 +3,6 @@
 The cause is either something found by examining one of the service's tasks, or a missing dependency.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from shlex import quote

@@ -4,8 +4,6 @@ The leader decides which routes are failing. A problem that has a cause gets no 
 problem that merely exists at the same time, such as yesterday's rollback, must therefore not be taken for the cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from shlex import join, quote

@@ -3,8 +3,6 @@
 A critical problem means that a route does not answer now.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from shlex import quote

@@ -6,8 +6,6 @@ problems are then linked by `caused_by`: the paused members of a pod to the memb
 the dependency that has a problem.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property

@@ -3,8 +3,6 @@
 The module `service_problems` decides which of them apply.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from shlex import quote

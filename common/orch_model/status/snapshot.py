@@ -1,7 +1,5 @@
 """A read-only view of a cluster's state at one moment, from which problems and explanations are derived."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -3,8 +3,6 @@
 A standby is a recent snapshot of a volume on another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from shlex import quote

@@ -1,7 +1,5 @@
 """Reports the networks that lack encryption or IPv6 although their nodes need it, and the nodes without WireGuard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from shlex import quote
 

@@ -1,7 +1,5 @@
 """Detects a cluster upgrade that has begun and is not finished."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_model import compatibility

@@ -1,7 +1,5 @@
 """Finds the users whose client certificates are about to expire, or have expired."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from shlex import join, quote
 

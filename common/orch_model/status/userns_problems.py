@@ -1,7 +1,5 @@
 """Finds the tasks that run without the user namespace that is their team's default."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from shlex import quote
 from typing import Final

@@ -1,7 +1,5 @@
 """Renders parsed Go templates over JSON values."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final

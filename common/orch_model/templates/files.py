@@ -4,8 +4,6 @@
 ``{{index .Service.Labels "name"}}``, ``{{env "NAME"}}``, ``{{secret "file"}}`` and ``{{config "file"}}``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ Supported: fields, string literals, ``index .Service.Labels``, ``if``, ``else if
 ``or``, ``not``, parentheses, pipes, comments and trim markers. There are no loops, so rendering takes linear time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ is left unchanged, since it may be meant for the application itself. The module 
 of tasks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import posixpath
 import re

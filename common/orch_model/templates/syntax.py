@@ -1,7 +1,5 @@
 """Parses Go's ``text/template`` language, without ``define``, ``template``, ``block``, ``break`` and ``continue``."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

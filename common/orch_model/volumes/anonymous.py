@@ -1,7 +1,5 @@
 """Derives the names of anonymous volumes from their container and mount path, and says which ones are kept."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import zlib

@@ -1,7 +1,5 @@
 """Rules, names and messages for the copies of a volume. A copy is one node's data for a named local volume."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import time

@@ -3,8 +3,6 @@
 The options are those of Docker's local driver (``docker volume create``, "Driver-specific options").
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Mapping, MutableMapping

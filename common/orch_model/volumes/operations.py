@@ -1,7 +1,5 @@
 """What the record of an `Operation` means."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto.objects_pb2 import Operation

@@ -1,7 +1,5 @@
 """Matches the names of volumes to the mounts that use them, even if a mount's source has placeholders."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase

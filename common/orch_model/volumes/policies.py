@@ -4,8 +4,6 @@ Each row of `POLICIES` connects a field of `VolumeSpec` to its stack file key an
 these fields.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Predicates on a volume's data protection policies: ``backup``, ``snapshots``, ``standby`` and ``failover``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto.objects_pb2 import Node

@@ -1,7 +1,5 @@
 """The short syntax of mounts, which stack files and ``docker run -v`` share."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rslave")

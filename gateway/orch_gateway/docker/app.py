@@ -3,8 +3,6 @@
 It also does what every request needs: version negotiation, the role check, and turning errors into responses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads request bodies into memory, with a size limit and a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """Maps orch's errors to the status codes of the Docker Engine API."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

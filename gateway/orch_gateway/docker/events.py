@@ -1,7 +1,5 @@
 """``GET /events``: this node's events, merged with the cluster's events if it is a manager."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator

@@ -3,8 +3,6 @@
 This module decides how fresh the cache must be for each request, and also caches the rendered responses.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import lru_cache

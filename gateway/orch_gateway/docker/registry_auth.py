@@ -1,7 +1,5 @@
 """Reads a client's registry credentials from the headers ``X-Registry-Auth`` and ``X-Registry-Config``."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """The types that Docker API handlers are written with: `ApiRoute`, `ApiRequest`, and the role check."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 When the client disconnects, each function cancels the work that produces the stream and returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import select

@@ -1,7 +1,5 @@
 """The endpoints ``/_ping``, ``/version`` and ``/info``. They work even without a cluster or a leader."""
 
-from __future__ import annotations
-
 import platform
 from typing import Final
 

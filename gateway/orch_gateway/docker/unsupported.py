@@ -1,7 +1,5 @@
 """Stubs for the Docker endpoints whose features orch lacks. Each refusal names an alternative."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

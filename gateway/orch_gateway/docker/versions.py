@@ -1,7 +1,5 @@
 """The versions of the Docker Engine API that the gateway speaks."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

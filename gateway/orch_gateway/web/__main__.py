@@ -1,7 +1,5 @@
 """Serves the web UI for ``orch ui --local`` and for a playground. Standard input is the listening socket."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

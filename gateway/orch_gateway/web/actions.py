@@ -4,8 +4,6 @@ The call ``preview`` shows the manager's dry run of an action. The call ``act`` 
 nothing has changed since that preview.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Serves the web UI: its files, sign-in, sign-out and the WebSocket. It shares no route with the Docker API."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -3,8 +3,6 @@
 docs/internals/web.md describes the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Provides the web UI's TLS certificate: from configured files, or else from the cluster's CA."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import socket

@@ -1,7 +1,5 @@
 """A browser's HTTP connection, with tight limits on its duration and data until it has signed in."""
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

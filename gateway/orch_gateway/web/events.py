@@ -1,7 +1,5 @@
 """The web UI's calls that read stored cluster events, for the events view and for marks on charts."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

@@ -4,8 +4,6 @@ The explanation is computed from the feed's cached state. Only an autoscaled ser
 manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import asdict

@@ -3,8 +3,6 @@
 All browser tabs whose users may see the same objects share one feed, and so one watch and one encoding of each update.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -3,8 +3,6 @@
 It reads the job as JSON from standard input, and writes the result as JSON to standard output.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import resource

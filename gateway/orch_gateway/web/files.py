@@ -1,7 +1,5 @@
 """Serves the web UI's static files. Each file is compressed on its first request, and then cached."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 from functools import cache

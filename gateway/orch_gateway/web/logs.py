@@ -3,8 +3,6 @@
 The output is throttled to a rate that a browser can handle, however much the tasks write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect
 from collections.abc import AsyncGenerator

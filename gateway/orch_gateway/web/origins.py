@@ -3,8 +3,6 @@
 The headers also keep the web UI from loading anything from other sites.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The types that describe an action of the web UI: its target object, and the proposed change."""
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Plans the web UI's actions that restore or fail over a volume, remove a node, or stop or start a stack."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from functools import partial

@@ -1,7 +1,5 @@
 """The table of all calls that the web UI can make over its WebSocket, and the function that serves them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final

@@ -3,8 +3,6 @@
 It also works out which rows have changed between two snapshots, so that only those are sent.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 The sessions themselves are stored by the managers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Lets the browser tabs of one feed share polled data that no watch covers, such as usage and volumes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Hashable

@@ -5,8 +5,6 @@ browser sends ``{"keys": BASE64}``, ``{"size": [ROWS, COLUMNS]}`` and ``{"shown"
 ``output``, ``written`` and finally ``exit``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shlex

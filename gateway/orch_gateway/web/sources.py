@@ -3,8 +3,6 @@
 They all ask the manager with the caller's own rights. The feed has none of this, because several users share it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncGenerator
 from typing import Final

@@ -3,8 +3,6 @@
 The child, `file_worker`, has limited time and memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -3,8 +3,6 @@
 The current figures come from the leader, and their history from the ingress nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 The nodes are polled only while a browser tab wants the figures, and only once for all tabs of a feed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

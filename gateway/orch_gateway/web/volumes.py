@@ -3,8 +3,6 @@
 Volumes cannot be watched, so the nodes are polled, and the browser tabs of a feed share the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from functools import partial

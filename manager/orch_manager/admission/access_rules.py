@@ -4,8 +4,6 @@ Access rules (`allow_ips`, `basic_auth` and `forward_auth`) say who may use a ro
 host's route without a path. `store.access_rules` applies the declarations when the transaction ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Keeps the replica count of an autoscaled service across deploys, updates and rollbacks."""
 
-from __future__ import annotations
-
 from orch_model.services.autoscale import clamped
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec

@@ -1,7 +1,5 @@
 """Recognises equivalent specs, such as those that ``docker stack deploy`` and ``orch deploy`` build from one file."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final

@@ -4,8 +4,6 @@ The cluster needs enough managers to survive the loss of one. The tasks that mou
 bypass fencing, which blocks their traffic when their node's lease expires.
 """
 
-from __future__ import annotations
-
 from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.fencing import unfenceable_volumes
 from orch_manager.state.volumes.protection import configured_lease_ms, has_enough_managers

@@ -4,8 +4,6 @@ One node with a long name must not block a deploy, so it is enough that the host
 each task again.
 """
 
-from __future__ import annotations
-
 from orch_manager.store.tables import StoreReader
 from orch_model.ids import ID_LENGTH
 from orch_model.services.constraints import constraints_of, first_violated

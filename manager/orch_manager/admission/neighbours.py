@@ -4,8 +4,6 @@ A team must not take ports or subnets that other owners need. Administrators get
 something that a team controls.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 

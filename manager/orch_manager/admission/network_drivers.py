@@ -1,7 +1,5 @@
 """Validates a network's driver, options and subnets, and keeps the overlay's UDP port free of published ports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ when a team is changed, and when old state is migrated to the current schema. Ev
 task of a team is therefore within the team's permissions, and nothing needs to be protected from its own team.
 """
 
-from __future__ import annotations
-
 import copy
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

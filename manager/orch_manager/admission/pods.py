@@ -1,7 +1,5 @@
 """Admission checks for pods, which consist of a main service and the sidecars that share its network namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from orch_manager.state.pods import pod_services

@@ -4,8 +4,6 @@ These policies include `standby` and `failover`. The warnings are shown to the u
 that mounts it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from typing import Final

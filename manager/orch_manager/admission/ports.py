@@ -1,7 +1,5 @@
 """Detects published ports that are used by orch itself or by other services."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from typing import Final

@@ -3,8 +3,6 @@
 This module also reports and audits the privileges that the administrators' services are granted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from orch_manager.admission.permissions import network_needs

@@ -1,7 +1,5 @@
 """Validates a change to the networks whose tasks the ingress proxy trusts to report a client's address."""
 
-from __future__ import annotations
-
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_proto.objects_pb2 import Network

@@ -1,7 +1,5 @@
 """Refuses requests that exceed a quota. The checks run inside the transaction that writes the change."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import cache
 from typing import Final

@@ -1,7 +1,5 @@
 """Rejects services that reserve more memory or CPU than any single node has."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from orch_manager.store.tables import StoreReader

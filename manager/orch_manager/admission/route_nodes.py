@@ -1,7 +1,5 @@
 """Checks that the ingress nodes can serve routes: they have HAProxy, and nothing else uses ports 80 and 443."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from orch_manager.admission.ports import (

@@ -3,8 +3,6 @@
 Only what a request adds is checked, so that a running stack can always be redeployed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

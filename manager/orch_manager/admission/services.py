@@ -12,8 +12,6 @@ A request passes these steps in order (docs/internals/manager.md):
 7. `access_rules.admit_access_rules` finds and checks the access rules that the request declares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

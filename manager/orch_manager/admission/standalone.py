@@ -1,7 +1,5 @@
 """The admission checks that standalone containers must pass in addition to those for all services."""
 
-from __future__ import annotations
-
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.scheduling.nodes import host_ports

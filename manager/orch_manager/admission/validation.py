@@ -4,8 +4,6 @@ The interceptor has already checked lengths and ranges (`orch_model.request_limi
 has any (SwarmKit: manager/controlapi/service.go, secret.go, network.go).
 """
 
-from __future__ import annotations
-
 import graphlib
 import ipaddress
 import posixpath

@@ -4,8 +4,6 @@ The main rule is that a volume with a backup or a standby has exactly one curren
 turns the volume labels with which Docker's clients set policies into Volume objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 

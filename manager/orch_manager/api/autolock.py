@@ -1,7 +1,5 @@
 """Autolock: changes the cluster's unlock key, and keeps this manager's key file encrypted with it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from typing import Final

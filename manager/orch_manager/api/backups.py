@@ -1,7 +1,5 @@
 """The API handlers that list, run and check backups for a client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 

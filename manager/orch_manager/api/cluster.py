@@ -1,7 +1,5 @@
 """Handles the requests about the cluster as a whole: its status, and a backup of its state."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Serves `Control.ClusterStatus`: finds the problems that `orch status` and the web UI show."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orch_manager.authorization.ownership import is_visible

@@ -1,7 +1,5 @@
 """Describes the health of etcd for `orch cluster info` and `orch doctor`. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 No response or error contains their credentials.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Serves `Control.List`: lists the objects of a kind, oldest first, with optional pagination."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Handles the API calls that store, list and remove registry logins. No response contains credentials."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.authorization.lookup import resolve

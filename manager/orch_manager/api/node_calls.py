@@ -1,7 +1,5 @@
 """Serves `Control.CallNodes`: forwards a user's non-streaming request to nodes, and filters their answers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from orch_manager.api.usage import drop_foreign_usage

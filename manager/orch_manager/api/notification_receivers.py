@@ -3,8 +3,6 @@
 No error quotes a receiver's URL, because the URL may contain a secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

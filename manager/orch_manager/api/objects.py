@@ -4,8 +4,6 @@ Each request is checked, written in one transaction and logged. `service_prepara
 before that transaction, and `objects.writes` has the rules that apply inside it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -3,8 +3,6 @@
 It decides which tasks may move, plans their moves, and queues the moves for the orchestrator.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial

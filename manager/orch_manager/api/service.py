@@ -1,8 +1,6 @@
 """The gRPC servicer of the control API, which is defined in control.proto."""
 # ruff: noqa: N802 - gRPC defines the method names
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from functools import partial

@@ -1,7 +1,5 @@
 """Serves `Control.WatchServiceStatus`: reports on the services that a client waits for, until there is an outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress

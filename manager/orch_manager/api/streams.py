@@ -1,7 +1,5 @@
 """Connects clients' streams for logs, exec sessions and image data to nodes, through the relay."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

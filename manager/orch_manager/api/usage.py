@@ -1,7 +1,5 @@
 """Checks the resource usage that nodes report against the tasks that were assigned to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader

@@ -1,7 +1,5 @@
 """Serves `Control.Watch`: a snapshot of the objects, an end marker, then every change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from itertools import groupby

@@ -4,8 +4,6 @@ Each category rotates separately, so a flood of records in one category cannot e
 renamed, which lets a thread read them while the event loop appends.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import os

@@ -1,7 +1,5 @@
 """Writes a manager's audit log, with a rate limit: a caller's excess of denied calls is only counted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Merges the audit records of all managers. Needs no quorum."""
 
-from __future__ import annotations
-
 import asyncio
 
 from orch_manager.audit.files import AuditFiles

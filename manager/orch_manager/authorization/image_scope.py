@@ -1,7 +1,5 @@
 """Restricts the members of a team to the image names that belong to the team."""
 
-from __future__ import annotations
-
 from orch_manager.state.owners import team_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.image_scope import ImageScope, repository_of, tagged_name

@@ -3,8 +3,6 @@
 `orch_model.name_resolution` has the rules for matching.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

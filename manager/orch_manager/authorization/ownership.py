@@ -4,8 +4,6 @@ The members of a team see the team's objects, the networks that it may join, the
 a team see everything.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from typing import Final

@@ -7,8 +7,6 @@ the call is denied. Each check resolves references exactly as its handler does. 
 `check_again`.
 """
 
-from __future__ import annotations
-
 import contextvars
 import shlex
 from collections.abc import Callable, Iterable

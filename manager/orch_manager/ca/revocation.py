@@ -5,8 +5,6 @@ nodes until their certificates expire, and check the role in each node's latest 
 (`orch_rpc.authorization.ServerPolicy`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

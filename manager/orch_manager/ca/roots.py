@@ -12,8 +12,6 @@ node has renewed its certificate.
 All nodes accept each other's certificates throughout, so they can reconnect at any time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from orch_model.access.certificate_roles import CertificateRole

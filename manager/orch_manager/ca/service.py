@@ -1,8 +1,6 @@
 """Implements the CA service defined in ca.proto. Only the leader signs certificates for nodes and users."""
 # ruff: noqa: N802 - gRPC defines the method names
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -3,8 +3,6 @@
 A user certificate is valid only while it is on that list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from orch_model.access.teams import stated_name

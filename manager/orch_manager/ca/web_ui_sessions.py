@@ -4,8 +4,6 @@ See docs/decisions/0064-sign-in.md.
 """
 # ruff: noqa: N802 - gRPC defines the method names
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """Assigns PENDING tasks to nodes, or records why no node is suitable."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 Only ingress nodes enforce access rules. All other nodes receive neither the rules nor the routes that they protect.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from copy import deepcopy

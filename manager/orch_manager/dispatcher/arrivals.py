@@ -1,7 +1,5 @@
 """Decides how long API calls wait, after an election, for agents to reconnect to the new leader. Performs no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ Sending a message has a high fixed cost, whatever its size, so changes that arri
 broadcast.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable

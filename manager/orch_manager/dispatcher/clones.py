@@ -4,8 +4,6 @@ In both cases, an agent attaches from a new address while the node's old session
 does the old address reconnect straight away, which proves that both hosts are alive.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 #: A live agent whose session was taken over by another host reconnects within this time.

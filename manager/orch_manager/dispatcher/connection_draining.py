@@ -6,8 +6,6 @@ tasks may stop them. A detached subscriber confirms in its next session, or is n
 lost confirmation is harmless, because no node waits longer than the task's stop delay.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Collection

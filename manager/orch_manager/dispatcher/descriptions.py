@@ -3,8 +3,6 @@
 The limits matter because the leader copies parts of a description into tasks, including the tasks of other nodes.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from typing import Final

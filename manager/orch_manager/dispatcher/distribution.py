@@ -1,7 +1,5 @@
 """Routes store changes to the agent sessions that they affect, and tells nodes when their tasks have drained."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Detects nodes that miss their heartbeats. Heartbeats are never written to the store."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from typing import Final

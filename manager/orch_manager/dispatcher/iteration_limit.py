@@ -1,7 +1,5 @@
 """Spreads work that many sessions start at the same moment over several iterations of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -4,8 +4,6 @@ This is the leader's side of fencing: once a node's lease for a volume expires, 
 that mount the volume. Decision 108 explains why each race is safe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

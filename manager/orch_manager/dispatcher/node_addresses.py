@@ -1,7 +1,5 @@
 """Publishes the addresses of all nodes, so that each host's firewall can open the cluster ports to nodes only."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from orch_manager.dispatcher.topics import Topic

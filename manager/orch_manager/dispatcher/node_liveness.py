@@ -1,7 +1,5 @@
 """Tracks the leader's agent sessions, and marks silent nodes as down."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

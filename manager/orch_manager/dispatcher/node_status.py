@@ -1,7 +1,5 @@
 """Stores what the leader learns about a node from its session: its description, and whether it is ready or down."""
 
-from __future__ import annotations
-
 from orch_manager.dispatcher.data_paths import conflict_reason, drop_taken_key
 from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.state.node_names import check_node_name, rename_notice, set_node_message

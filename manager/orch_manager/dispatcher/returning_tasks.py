@@ -5,8 +5,6 @@ because the node reports only tasks that it has not been told to stop, and gets 
 docs/decisions/0057-ageing.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orch_manager.releases.revision_choice import serving_service

@@ -1,7 +1,5 @@
 """Decides whether HTTP routes lead to a service's tasks, and through which network ingress nodes reach them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader

@@ -1,7 +1,5 @@
 """The state of one agent's stream: outgoing messages, assignments and pending calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

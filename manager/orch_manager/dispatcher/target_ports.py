@@ -5,8 +5,6 @@ or published port leads to the revisions that declare it. While none of those re
 other revisions that are known to listen on its target port.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ An agent that cannot reach a leader may replace its ended tasks itself. The lead
 unless another task is running in the slot. It builds the new task from its own copy of the replaced task.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Topics, the versioned streams of service endpoints that nodes subscribe to, and the index of subscriptions."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Rate-limits the store writes that each node causes. Excess reports are delayed, never dropped."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 An event about a volume's backup is attributed to that volume, and every other event to the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.store.changes import Event

@@ -7,8 +7,6 @@ skipped.
 In the queries, a plus sign before a column keeps SQLite from using that column's index instead of a better index.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 The result depends only on the replicated log, so all managers derive the same events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ The events were either never recorded by this manager (missing), or deleted. Onl
 another manager.
 """
 
-from __future__ import annotations
-
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, EventBudget, EventGap, EventTier
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER

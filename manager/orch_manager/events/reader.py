@@ -1,7 +1,5 @@
 """Serves `Control.Events` and `Control.ObjectEvents` from a manager's event store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing

@@ -4,8 +4,6 @@ Applying an entry only queues it. Its events are derived later in a thread: when
 waiting, or when somebody reads events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Describes a committed change as the events that ``docker events`` shows for it."""
 
-from __future__ import annotations
-
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event

@@ -5,8 +5,6 @@ propagate. A call is retried only if it certainly had no effect. A write that lo
 outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, closing

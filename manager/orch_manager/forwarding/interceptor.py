@@ -4,8 +4,6 @@ This interceptor runs before authorisation. The manager that finally serves a ca
 original caller and the decoded request.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Any

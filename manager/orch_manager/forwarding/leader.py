@@ -1,7 +1,5 @@
 """Tracks the current leader, and how long the cluster has been without one."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Final

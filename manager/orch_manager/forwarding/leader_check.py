@@ -5,8 +5,6 @@ Its writes are safe because they cannot reach a quorum. But responses such as "n
 same term. This is the ReadIndex rule (Raft thesis, section 6.4).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 This state is kept in memory, and can be rebuilt from the store at any time.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Collection, Iterable, Sequence

@@ -3,8 +3,6 @@
 Concurrent deploys can still conflict later, in the allocator. Their tasks then wait and report the reason.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 from collections import Counter

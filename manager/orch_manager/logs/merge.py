@@ -1,7 +1,5 @@
 """Merges log lines from several nodes by timestamp. A time window keeps silent nodes from blocking the output."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import time

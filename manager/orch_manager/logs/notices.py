@@ -3,8 +3,6 @@
 Lines may be missing because a node does not answer, or because they have expired.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

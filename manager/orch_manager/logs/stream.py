@@ -1,7 +1,5 @@
 """Serves a logs request by merging the lines from all nodes, in approximate time order."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator

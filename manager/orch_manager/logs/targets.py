@@ -3,8 +3,6 @@
 The store no longer has those earlier tasks, so the nodes match the selectors against the logs that they keep.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from orch_manager.authorization.lookup import find_target, names_slot, resolve

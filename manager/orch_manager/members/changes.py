@@ -1,7 +1,5 @@
 """Applies Raft membership changes one at a time, and transfers leadership."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from typing import Final

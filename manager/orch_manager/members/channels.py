@@ -1,7 +1,5 @@
 """Dedicated channels for Raft, so that consensus traffic and API calls do not delay each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import grpc

@@ -2,8 +2,6 @@
 
 # ruff: noqa: N802 -- gRPC names the methods
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 

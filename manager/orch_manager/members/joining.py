@@ -3,8 +3,6 @@
 A manager asks the existing managers which datastore to use, and to add it as a member or update its address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence

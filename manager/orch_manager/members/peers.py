@@ -1,7 +1,5 @@
 """A manager's requests to other managers, most of them made on behalf of the current API caller."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 

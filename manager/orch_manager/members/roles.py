@@ -1,7 +1,5 @@
 """Checks role changes against the current Raft membership."""
 
-from __future__ import annotations
-
 from orch_consensus.datastore import Datastore
 from orch_manager.datastores import datastore_access
 from orch_manager.members.view import MemberView, members_of

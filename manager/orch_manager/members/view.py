@@ -1,7 +1,5 @@
 """Reads the Raft members and their replication status from the datastore."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from orch_consensus.datastore import Datastore, DatastoreStatus, Member, Role, Suffrage

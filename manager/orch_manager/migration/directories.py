@@ -7,8 +7,6 @@ DIR.retired     this node's member IDs on former datastores. It is outside DIR, 
                 an old copy of DIR is restored
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Coordinates a migration to another datastore on the leader, by telling each manager which step to run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The manager stages the files of the next datastore, and then switches to them or
 outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress

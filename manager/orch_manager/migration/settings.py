@@ -1,7 +1,5 @@
 """Merges the etcd settings that the user gives for a migration with a manager's current settings."""
 
-from __future__ import annotations
-
 import os
 
 from orch_model.datastore import InvalidDatastore, checked_spec

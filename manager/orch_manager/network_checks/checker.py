@@ -1,7 +1,5 @@
 """Runs the leader's network checks in the background, and stores the problems that they find on the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Turns the findings of a network check into the problems that are stored on the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 

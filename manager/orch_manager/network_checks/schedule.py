@@ -4,8 +4,6 @@ A node is due some minutes after its last check, or soon after a change. It is g
 The intervals have jitter, which changes the groups from one check to the next, and spreads the checks over time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ end of exactly those problems that it was told about. What several receivers hav
 IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace

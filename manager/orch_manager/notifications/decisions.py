@@ -6,8 +6,6 @@ share its message. Once one problem is due, the problems that would soon be due 
 to clearing.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

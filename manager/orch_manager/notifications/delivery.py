@@ -1,7 +1,5 @@
 """Runs the notification sender in a child process, to keep Apprise and foreign servers out of the manager."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

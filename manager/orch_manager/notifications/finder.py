@@ -1,7 +1,5 @@
 """Finds the cluster's problems repeatedly, without rereading the tasks of services that have not changed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

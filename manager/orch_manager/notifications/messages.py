@@ -1,7 +1,5 @@
 """Composes the texts of notifications. They never contain task output, which may have secrets or personal data."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 import time

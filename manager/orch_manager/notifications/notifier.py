@@ -1,7 +1,5 @@
 """The leader's service that looks for problems, and delivers notifications and heartbeats to the receivers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress

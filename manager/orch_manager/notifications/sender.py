@@ -5,8 +5,6 @@ nothing on success, and exits with `REFUSED_STATUS` if the provider will never a
 quotes the URL, a library's message or a server's response, any of which may contain secrets.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

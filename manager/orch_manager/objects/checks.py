@@ -3,8 +3,6 @@
 The parameter `what` is the first part of each error message, such as "cannot update service web".
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 from typing import Any, Final

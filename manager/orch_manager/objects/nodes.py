@@ -1,7 +1,5 @@
 """The rules for updating and removing nodes, which above all protect the managers' quorum."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from orch_consensus.datastore import MembershipAction

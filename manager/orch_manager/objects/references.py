@@ -1,7 +1,5 @@
 """Enforces referential integrity: objects in use cannot be deleted, and removed objects cannot be referenced."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_name_visible

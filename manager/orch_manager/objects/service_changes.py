@@ -3,8 +3,6 @@
 Real writes and their dry runs (plans) share this code.
 """
 
-from __future__ import annotations
-
 from orch_manager.admission.access_rules import declare_access_rules
 from orch_manager.admission.autoscale import check_count
 from orch_manager.admission.quotas import check_quotas

@@ -4,8 +4,6 @@ A transaction cannot wait for nodes, so whatever needs their answers happens her
 nodes test whether the published ports are free.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The rules for changing a service are in `service_changes`. The parameter `what` is the first part of each error message.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -4,8 +4,6 @@ A running manager is SERVING. The service "orch.v1.Control" is SERVING only whil
 linearizable reads need one.
 """
 
-from __future__ import annotations
-
 from typing import Final, NoReturn
 
 import grpc.aio

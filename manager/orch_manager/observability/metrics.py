@@ -4,8 +4,6 @@ Histograms and counters are updated as events occur. Gauges are read on each scr
 cluster's objects are in `object_metrics`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """The Prometheus gauges about the cluster's objects, which are read from the store on each scrape."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

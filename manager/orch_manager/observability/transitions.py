@@ -1,7 +1,5 @@
 """Logs every state transition of a task or node, with its reason. The states before RUNNING are at debug level."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

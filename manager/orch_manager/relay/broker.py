@@ -1,7 +1,5 @@
 """Matches callers that need a stream to a node with the streams that agents open."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Callable

@@ -3,8 +3,6 @@
 The copy gets no name. The node therefore asks again in each build, and never builds on a copy that is out of date.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

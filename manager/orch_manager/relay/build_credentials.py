@@ -1,7 +1,5 @@
 """Provides the cluster's registry credentials for pulling base images during builds."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.relay.permits import NodePermits

@@ -3,8 +3,6 @@
 Only the nodes know which images they have. The leader asks them, and caches the answers for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Transfers images between nodes. The manager finds a node that has the image and relays its archive."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator

@@ -1,7 +1,5 @@
 """Finds the images that garbage collection must keep: those of services, live tasks and possible rollbacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.state import task_states

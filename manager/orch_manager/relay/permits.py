@@ -1,7 +1,5 @@
 """Temporary permits that let a node fetch an image or credentials while it serves a client's call."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

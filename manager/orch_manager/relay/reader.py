@@ -1,7 +1,5 @@
 """Reads a node's answers to a call that the leader itself has made, and turns the node's failures into errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

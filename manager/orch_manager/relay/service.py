@@ -1,8 +1,6 @@
 """The gRPC service that agents call to open relays and to obtain images and credentials."""
 # ruff: noqa: N802 - gRPC defines the method names
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Manages the streams of one volume transfer: to the client, and to the nodes that read and write the data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, asynccontextmanager, closing

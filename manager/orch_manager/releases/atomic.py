@@ -3,8 +3,6 @@
 An atomic release (``orch deploy --atomic``) succeeds as a whole, or `stacks.atomic` rolls back the whole stack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.state import task_states

@@ -1,7 +1,5 @@
 """Applies a new spec or replica count to a service, and starts the rollout that the change needs. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.releases.completed_work import runs_once

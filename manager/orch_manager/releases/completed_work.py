@@ -7,8 +7,6 @@ A job is recognised by its mode. A one-shot service looks like a server until it
 same command later keeps running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orch_manager.releases.dependencies import awaited_to_complete

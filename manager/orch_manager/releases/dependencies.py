@@ -4,8 +4,6 @@ The conditions of ``depends_on`` (Compose Specification) are checked at deploy t
 revision are created. A dependency that fails later blocks nothing.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 

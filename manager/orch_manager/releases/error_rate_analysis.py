@@ -5,8 +5,6 @@ an undecided rollout from completing, and promotes a canary that has done well. 
 and only the stable revision's baseline and the result are stored. See docs/decisions/0118-good-answers.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

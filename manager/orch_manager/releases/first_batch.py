@@ -9,8 +9,6 @@ A task on a dead node seems to stay up until the node is marked as down. The mon
 the leader has heard from the task's node after the period has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -5,8 +5,6 @@ rollback only if neither its latest route nor its restored route has access rule
 edited, so that admission, plans and the stack's history all see the rules that will apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from orch_manager.store.access_rules import present_access_rules

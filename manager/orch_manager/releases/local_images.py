@@ -1,7 +1,5 @@
 """Finds the images that the cluster must keep itself, because no registry has them (decision 99)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -9,8 +9,6 @@ no longer in the stack file, because a new service may be such a migration under
 waits for the migrations that depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cache, partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Implements `orch rollout pause` and `orch rollout resume`. No I/O."""
 
-from __future__ import annotations
-
 from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
 from orch_model.services.canary import has_canary

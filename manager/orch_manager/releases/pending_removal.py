@@ -4,8 +4,6 @@ A pruned service is *pending removal*: it keeps running until the release has su
 it serving. It stops first only if the new services need something that it cannot share, such as a writable volume.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import accumulate

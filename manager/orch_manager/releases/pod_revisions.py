@@ -5,8 +5,6 @@ the pod needs new tasks, every member gets a new number. That changes each membe
 a single service give every member a new revision, and a stable revision to roll back to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The main service runs the rollout, and each sidecar stores a copy of its update.
 revision together. See docs/decisions/0089-pods.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from orch_manager.releases.dependencies import Readiness, ServiceLookup, obstacle

@@ -1,7 +1,5 @@
 """Promotes canaries, which lets an update replace the remaining tasks. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.state import task_states

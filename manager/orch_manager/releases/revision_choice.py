@@ -11,8 +11,6 @@ revision, so none of them spreads a new revision to slots that its rollout has n
 - If the rollout began with `orch stack start`, every slot gets the new revision (see `stops`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 - Settings and routes create no revision. If they change after a release has succeeded, they survive its rollback.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Final
 

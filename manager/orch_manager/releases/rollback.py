@@ -4,8 +4,6 @@ A rollback is a rollout with the settings of ``rollback_config``. It waits for n
 keeps the replica count. Slots that still run the restored revision keep their tasks.
 """
 
-from __future__ import annotations
-
 from orch_manager.releases.completed_work import skip_run
 from orch_manager.releases.kept_access_rules import keep_access_rules
 from orch_manager.releases.revisions import return_to_stable

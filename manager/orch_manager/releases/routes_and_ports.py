@@ -12,8 +12,6 @@ yet to start, and may never work. So a service *declares* routes and ports in it
 The old service of a new path, such as `/api`, is the service that has answered it through a shorter path, such as `/`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
 from copy import deepcopy

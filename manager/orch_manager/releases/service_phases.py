@@ -4,8 +4,6 @@
 cluster: the other members of a pod, the other services of the stack, and the heartbeats of nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Combines the rollout phases of a stack's services into the phase of its current release."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.releases.atomic import is_open, only_awaits_promotion

@@ -1,7 +1,5 @@
 """Chooses the release that a stack's rollback restores, and records which releases a rollback has undone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from orch_manager.state.objects import copy_spec, used_ids

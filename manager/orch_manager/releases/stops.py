@@ -8,8 +8,6 @@ revision runs, as in any other failed release. Otherwise the new revision gets a
 starts services in the same way.
 """
 
-from __future__ import annotations
-
 from orch_manager.releases.completed_work import may_complete
 from orch_manager.releases.dependencies import UNCHECKED, ServiceLookup, is_abandoned, unmet_condition
 from orch_manager.releases.pods import pod_obstacle, waiting_together

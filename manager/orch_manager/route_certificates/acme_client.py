@@ -3,8 +3,6 @@
 It reads the `Order` from standard input and prints the `Outcome`, both as JSON.
 """
 
-from __future__ import annotations
-
 import ctypes
 import datetime as dt
 import json

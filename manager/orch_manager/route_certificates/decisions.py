@@ -3,8 +3,6 @@
 The functions do no I/O. They edit a host's `HostCertificate` or `AcmeRecord` in place, and the caller stores it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

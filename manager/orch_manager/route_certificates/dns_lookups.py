@@ -4,8 +4,6 @@ It reads the step from standard input and prints the `DnsResult`. It runs every 
 TXT record, so it avoids importing the DNS providers' libraries.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import sys

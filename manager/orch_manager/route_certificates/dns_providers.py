@@ -3,8 +3,6 @@
 It signs in, or creates or deletes a TXT record. It reads the step from standard input and prints the `DnsResult`.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import socket

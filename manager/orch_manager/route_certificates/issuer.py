@@ -6,8 +6,6 @@ if that is only one from the local CA. Then, if an order is due, the host queues
 order is recorded in the store before it starts, so the rate limits apply across leader changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import Counter

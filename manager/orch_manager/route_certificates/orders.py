@@ -1,7 +1,5 @@
 """The messages between the leader and its ACME and DNS child processes, and the functions that run them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -6,8 +6,6 @@ square of its task count, weighted in the scheduler's order of ranking, and a mo
 round cycles of negative cost, until no such cycle is left, gives a flow of minimum cost (Klein's cycle cancelling).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ The orchestrator stops these tasks and creates their replacements.
 A standalone container cannot move, so it stays on a node that is drained or down.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from orch_manager.state import task_states

@@ -3,8 +3,6 @@
 They run in Swarm's order (SwarmKit: scheduler/filter.go). Each returns its reason for rejecting the node, or "".
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

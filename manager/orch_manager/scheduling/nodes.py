@@ -1,7 +1,5 @@
 """The scheduler's view of each node: free resources, tasks per service, used ports and recent failures."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Iterable
 from operator import attrgetter

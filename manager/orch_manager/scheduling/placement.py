@@ -7,8 +7,6 @@ the rest are ordered by their tasks of the service, then by their total tasks. S
 count against its node.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

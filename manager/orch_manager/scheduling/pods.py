@@ -1,7 +1,5 @@
 """Places the tasks of a pod on one node that is eligible for them all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 

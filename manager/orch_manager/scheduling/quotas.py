@@ -4,8 +4,6 @@ Checking API requests is not enough: global services grow with the cluster, roll
 tasks keep running while an update is paused or while they stop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache, partial
 

@@ -12,8 +12,6 @@ While the volume is lost, a task uses only its own replica's copy. A volume with
 replaces a relative directory, never gets a second copy. docs/reference/volumes.md has the rules.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Final

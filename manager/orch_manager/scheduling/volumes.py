@@ -1,7 +1,5 @@
 """The scheduler's view of where the data of named local volumes is. See docs/reference/volumes.md for the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Creates the initial objects of a cluster: the Cluster and its first Node."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Starts and stops everything that runs only on the leader, such as the control loops and the dispatcher."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

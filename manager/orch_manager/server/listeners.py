@@ -1,7 +1,5 @@
 """The manager's listeners: the local Unix socket, the mutual TLS port and the join port."""
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

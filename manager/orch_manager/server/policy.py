@@ -1,8 +1,6 @@
 """Implements the lookups that the authorisation interceptor needs, such as revocation checks, on a manager's store."""
 # ruff: noqa: D102 - `ServerPolicy` describes the methods
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Assembles the manager's components and runs them from startup to shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

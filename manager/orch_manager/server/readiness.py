@@ -4,8 +4,6 @@ Calls are rejected while the manager does not have the cluster's state, and orch
 cannot be used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Prepares a manager's state at startup: bootstraps, joins, recovers or resumes a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ a dependency that has stalled or awaits promotion. And a running service has not
 to complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from orch_manager.service_status.states import (

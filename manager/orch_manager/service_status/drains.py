@@ -4,8 +4,6 @@ Nothing else about a service matters to a drain, such as a paused update or a cr
 record, so the tasks that have left are found in the task history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from orch_manager.service_status.goals import Goal, Observed

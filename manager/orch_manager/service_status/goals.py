@@ -1,7 +1,5 @@
 """Defines what a wait asks of its services after a deploy, a removal, a scaling or a rebalance. It does no I/O."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

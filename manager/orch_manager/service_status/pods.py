@@ -3,8 +3,6 @@
 The members of a pod wait for each other, so a member that cannot start blocks the whole pod.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the reports of one wait from the store, and decides when the wait has an outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Combines the task counts of a service with the leader's evaluation of its rollout. It does no I/O."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

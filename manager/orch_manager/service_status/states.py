@@ -1,7 +1,5 @@
 """Short names for the states of a `ServiceStatus`, and the groups that they form."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_proto.control_pb2 import ServiceStatus

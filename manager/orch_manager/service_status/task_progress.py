@@ -8,8 +8,6 @@ Counting tasks shows how far a service has come, but not whether a release has s
 *current* if it was created from the service's latest spec.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """What a deploy does with the anonymous volumes of its services, and what its plan says about them (decision 123)."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

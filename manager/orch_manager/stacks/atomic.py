@@ -1,7 +1,5 @@
 """Rolls a stack back automatically when a deploy with `--atomic` fails. `releases.atomic` has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

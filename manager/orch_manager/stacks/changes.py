@@ -5,8 +5,6 @@ the key that each field declares. Entries of lists are paired by what identifies
 that one new entry does not make all later ones look changed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -3,8 +3,6 @@
 They do not depend on what a deploy changes, so only a plan lists them. tests/e2e/compose/ observes each one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

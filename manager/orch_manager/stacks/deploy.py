@@ -3,8 +3,6 @@
 The code has no side effects. Both apply and plan use it, so a plan always matches the deploy.
 """
 
-from __future__ import annotations
-
 from functools import cached_property, partial
 
 from orch_manager.admission.access_rules import admit_access_rules

@@ -1,7 +1,5 @@
 """Chooses the node for each new volume that replaces a writable directory, which the client fills before the deploy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orch_manager.stacks.dry_run import DryRun

@@ -4,8 +4,6 @@ It uses the real orchestrator's decisions and the real scheduler's placement, an
 has a node.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Final

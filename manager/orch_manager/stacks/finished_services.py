@@ -1,7 +1,5 @@
 """Tells the user where a service that exits with code 0 is treated differently than under Docker Compose."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.admission.services import ServiceWrite

@@ -3,8 +3,6 @@
 It also groups the single-object writes of a client such as ``docker stack deploy`` into one release.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """Looks up the ``VOLUME`` instructions of images, on which the safe update defaults depend."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

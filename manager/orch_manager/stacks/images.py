@@ -4,8 +4,6 @@ The nodes that are trusted for its name are queried first. If none has the image
 Only if that fails are the other nodes queried. Images from a registry are pinned by digest, and others by ID.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -3,8 +3,6 @@
 It also warns about the secrets that the rollback reverts to older content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.releases.kept_access_rules import keep_access_rules

@@ -4,8 +4,6 @@ The stack's history cannot answer that, because it keeps only a few releases. `S
 settings that were changed with ``service update``, Docker's API or the web UI. It never has their values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Hides secret values from a plan, so that a read-only user cannot confirm a guess by seeing "unchanged"."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from orch_manager.state.queries import label_of, redacted

@@ -1,7 +1,5 @@
 """Groups individually written objects into stacks by Docker's stack label. See decision 0040."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.clock import Clock, IdSource

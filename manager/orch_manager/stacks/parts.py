@@ -1,7 +1,5 @@
 """Computes a deploy's changes to the parts of a stack other than services: networks, secrets, configs, volumes."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import hmac

@@ -4,8 +4,6 @@ Plans end up in the logs of pipelines, so the variables are hidden from every ca
 because an administrator must see exactly what a deploy is granted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ That happens when the pin is from a node's image store or from a client. The pla
 lookup that fails or takes too long leaves them unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Asks the nodes whether other processes already use the ports that a deploy would publish, or that routes need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Adds the removal of services to a deploy. `releases.pending_removal` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orch_manager.admission.quotas import check_quotas

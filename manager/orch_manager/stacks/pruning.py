@@ -3,8 +3,6 @@
 `cleanup.removal` deletes a marked object once nothing uses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_visible

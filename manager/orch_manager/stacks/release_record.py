@@ -1,7 +1,5 @@
 """Reads the stack object that a deploy starts from, and records the deploy in it as a new release."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.stacks import pruning, sources

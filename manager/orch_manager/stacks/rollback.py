@@ -1,7 +1,5 @@
 """Chooses the releases of a stack that a rollback restores or a diff compares, and computes the diff."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

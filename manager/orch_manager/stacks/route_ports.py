@@ -3,8 +3,6 @@
 It is the service's only published port, or else the only port that the image exposes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 

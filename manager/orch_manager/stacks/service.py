@@ -3,8 +3,6 @@
 This module does the I/O: it asks the nodes and writes to the store. The module `deploy` computes the changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial

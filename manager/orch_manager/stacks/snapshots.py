@@ -1,7 +1,5 @@
 """Builds a `StackRelease`, an entry of a stack's history, from the stack's objects as they are stored now."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from orch_manager.releases.stack_releases import service_declaration

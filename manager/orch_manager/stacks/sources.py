@@ -3,8 +3,6 @@
 The leader never parses a source. A client reads it, loads it with a change, and sends the result as an *edit*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
 from typing import Final

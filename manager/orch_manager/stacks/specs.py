@@ -1,7 +1,5 @@
 """Helpers for ordering and comparing specs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stops and starts the services of a stack. `releases.stops` defines the effect on each service."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orch_manager.releases.stops import as_started, as_stopped

@@ -1,7 +1,5 @@
 """Finds the services of a stack that are not in its file, and decides which of them a deploy prunes."""
 
-from __future__ import annotations
-
 from orch_manager.stacks.snapshots import is_declared
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader

@@ -5,8 +5,6 @@ the tasks that are replaced as well as for the new ones. A pod qualifies as a wh
 settings, because they govern the pod's rollout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from orch_manager.admission.equivalence import with_current_spelling

@@ -1,7 +1,5 @@
 """Decides which copies of volumes may be deleted with a stack. docs/reference/volumes.md has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from orch_manager.state.owners import owner_by_name, stack_label

@@ -3,8 +3,6 @@
 It warns if a volume starts empty although it should have data, and refuses to run a renamed service twice on one.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Serves the calls behind ``orch stack rm --volumes``."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from orch_manager.dispatcher.calls import NodeCallClient

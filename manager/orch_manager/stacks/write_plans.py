@@ -1,7 +1,5 @@
 """Predicts the effect of a write to services or nodes, by making it in a transaction that is never committed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from orch_manager.admission.privileges import describe_grants

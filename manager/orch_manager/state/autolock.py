@@ -4,8 +4,6 @@ The unlock key is stored in the Cluster object, which only managers have. Each m
 a stolen disk reveals nothing.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import secrets

@@ -1,7 +1,5 @@
 """Caches the task counts of each service. A read recounts only the services that changed since the last read."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from typing import Final, NamedTuple

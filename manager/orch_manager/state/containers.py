@@ -1,7 +1,5 @@
 """Helpers for standalone containers in the store: which ports they occupy, and in-place updates of their tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from orch_manager.state import task_states

@@ -3,8 +3,6 @@
 The figures exist only in the leader's memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from orch_manager.clock import Clock

@@ -1,7 +1,5 @@
 """Looks up the route certificate issuer's stored keys and DNS zones, and finds the zone that covers a host."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container
 from typing import Final

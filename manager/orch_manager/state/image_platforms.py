@@ -3,8 +3,6 @@
 The platforms follow from the image's pinned digest, so recording them later does not count as a change to the service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.store.schema import copy_of

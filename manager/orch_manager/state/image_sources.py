@@ -4,8 +4,6 @@ A compromised worker can report any image under any name and with any timestamp.
 managers, and workers on which a user chose to build, load, import or pull the image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ lost before the confirmation, the task does not count as an attempt. The confirm
 notified, so every later leader knows of it too.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.state import task_states

@@ -3,8 +3,6 @@
 Nodes receive the logins to pull images, but no spec can refer to a login, unlike a secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

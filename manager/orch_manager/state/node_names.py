@@ -3,8 +3,6 @@
 This matters for security, because placement constraints on host names decide which node receives a service's secrets.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 No error message quotes the secret's content.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from contextlib import suppress

@@ -4,8 +4,6 @@ The owner is stored when the object is created. An object in a stack gets the st
 the owner that its name implies. Only `orch_manager.teams` changes an owner afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

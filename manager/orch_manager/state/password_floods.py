@@ -1,7 +1,5 @@
 """Adds up the wrong basic auth passwords that ingress nodes report, to find the hosts whose passwords are guessed."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Finds the services and tasks of a pod in the store. `orch_model.services.pods` defines the terms."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.state import task_states

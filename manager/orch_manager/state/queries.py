@@ -1,7 +1,5 @@
 """Helpers for the API's queries: objects' display names, list filters, and redaction for clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from typing import Any, Final

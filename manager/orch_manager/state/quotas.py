@@ -1,7 +1,5 @@
 """How usage is measured against a team's quota. See docs/reference/quotas.md."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from orch_manager.state.owners import team_of

@@ -8,8 +8,6 @@ backoff. After a failed `attempt`, the runner discards the whole step and repeat
 `ReconcileErrors.active`, as in a dry run, both functions simply call the work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Counts how the HTTP requests to the tasks of one revision have ended."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Nothing is kept for a service whose routes have no trouble, unless the checker is watching it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

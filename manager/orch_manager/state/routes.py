@@ -3,8 +3,6 @@
 A host belongs to one owner, together with all its paths and with the wildcard that matches it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

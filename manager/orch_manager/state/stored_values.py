@@ -1,7 +1,5 @@
 """Keeps the values of a stack's stored variables from readers, and out of the statuses of its tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.store.schema import StoreObject

@@ -1,7 +1,5 @@
 """Task and node state predicates, shared so that all control loops interpret states in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Aggregates the HTTP request counts that ingress nodes report. The figures exist only in the leader's memory."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy

@@ -3,8 +3,6 @@
 A network keeps the encryption and IP versions that it was created with, but nodes join and change later.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -18,8 +18,6 @@ Unless the wildcard has the same access rules, the wildcard's services therefore
 host's name. See docs/decisions/0103-access-rules.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from orch_manager.store.removed_access_rules import last_access_rules, record_removed_access_rules, remembered_hosts

@@ -4,8 +4,6 @@ A restored host then gets its access rules back, instead of being open to everyb
 owner, which is the service's stack, or the service itself if it has no stack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
 

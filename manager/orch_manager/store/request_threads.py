@@ -1,7 +1,5 @@
 """Runs the store reads of API requests in worker threads, to keep them off the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from orch_manager.store.store import Store

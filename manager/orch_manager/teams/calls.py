@@ -4,8 +4,6 @@ A write first applies the change in its transaction, and then fails if any objec
 quota.
 """
 
-from __future__ import annotations
-
 import copy
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence

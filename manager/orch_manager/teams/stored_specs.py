@@ -1,7 +1,5 @@
 """Checks stored objects and running tasks against their team's permissions, after a team or an owner changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.admission.permissions import Excess, TeamPermissions, describe_excesses, set_team_constraints

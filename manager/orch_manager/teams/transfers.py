@@ -1,7 +1,5 @@
 """Transfers the ownership of objects between the administrators and a team. A stack always moves as a whole."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Validates a team's settings, and finds overlaps with the settings of other teams."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 

@@ -3,8 +3,6 @@
 Calls that are forwarded to the leader are not affected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 To change the stored form, add a step to `STEPS`. docs/internals/development.md has the rules for steps.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ not upgraded yet, so that an interrupted upgrade costs no fault tolerance. Other
 every old manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from enum import Enum, auto

@@ -4,8 +4,6 @@ The nodes have the data. The store has the volumes' options and policies, and a 
 a volume).
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Sequence

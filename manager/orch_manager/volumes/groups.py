@@ -6,8 +6,6 @@ containers, jobs and read-only mounts never join groups: otherwise, a container 
 would make the restore of one stack rewind the other.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

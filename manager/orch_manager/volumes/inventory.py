@@ -5,8 +5,6 @@ or `rm` on a worker. A copy that has vanished for no known reason stays on recor
 data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress

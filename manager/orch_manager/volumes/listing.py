@@ -1,7 +1,5 @@
 """Adds what the store knows, such as each copy's state and backups, to the volumes that nodes list."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orch_manager.state.owners import owner_by_name

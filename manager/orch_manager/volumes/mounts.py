@@ -1,7 +1,5 @@
 """Finds the tasks that mount a volume, and the other volumes that those tasks need."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from orch_manager.scheduling.data_safety.copies import dependent_tasks

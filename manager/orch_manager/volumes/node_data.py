@@ -4,8 +4,6 @@ An operation that would cut services off from their data is refused unless it is
 warnings about such data, and about the job runs that a drain stops.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

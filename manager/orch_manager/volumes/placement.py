@@ -1,7 +1,5 @@
 """Decides which nodes can take volumes and their tasks, for moves, restores, standbys and failovers."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The table of defaults and limits, in which the other modules of this package register their settings."""
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 Unit = Literal["", "ms", "s", "bytes", "count", "ratio", "prefix length", "port", "ticks", "nano CPUs", "%"]

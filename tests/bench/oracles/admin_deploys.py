@@ -10,8 +10,6 @@ The files may mount or create any path, so the script runs on a throw-away overl
 root and a static /bin/busybox. The exit status is 1 if the policy refused a file.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

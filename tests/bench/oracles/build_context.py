@@ -1,7 +1,5 @@
 """Inputs for `docker_builds`: a build context with every file type, and a base image's root file system."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -6,8 +6,6 @@ orch accepts a file if both the loader and the manager's validation do. No daemo
 they accept some files that they could not deploy: read each disagreement. The exit status is 1 if there is any.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ for that Dockerfile syntax. Exits with 1 on any other difference. Requires root,
 without them, it prints a notice and exits with 0.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Uses only the standard library, so that it cannot share a bug with orch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tarfile

@@ -1,7 +1,5 @@
 """Playground fixtures. Each has its own name and subnet, and is checked for leaks after removal."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs a project under Docker Compose on a dockerd, or under orch on a playground. Both have the same methods."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

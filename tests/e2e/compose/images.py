@@ -3,8 +3,6 @@
 The tests reach no registry, so the programs come from this machine and from tests/scripts/install-clients.sh.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 projects/NAME/ is the project, and projects/NAME.yml is its scenario. README.md describes the scenario's keys.
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

@@ -1,7 +1,5 @@
 """A project behaves under orch as under Docker Compose, except in ways that `orch plan` names. See README.md."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 Tests remove what they create. For other nodes, use ``DockerCli(trio, node=2)`` or ``ApiClient(node.docker_socket)``.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground

@@ -1,7 +1,5 @@
 """Runs Ansible's docker_node, docker_swarm_service and docker_stack modules."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """``orch backup`` on good and bad days, for volumes that Docker's client has deployed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """docs/guides/buildkit.md, with the BuildKit inside Debian 13's dockerd in place of the image ``moby/buildkit``."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Classic builds through the Docker Engine API."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import bz2

@@ -1,7 +1,5 @@
 """Plain ``docker build``, buildx and Compose, which speak BuildKit's protocols to orch's own builder."""
 
-from __future__ import annotations
-
 import functools
 import http.server
 import json

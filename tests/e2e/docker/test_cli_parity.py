@@ -1,7 +1,5 @@
 """Compares orch's command line with the real docker command."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

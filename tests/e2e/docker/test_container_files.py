@@ -1,7 +1,5 @@
 """A standalone container owns its writable layer, its anonymous volumes and its log until it is removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

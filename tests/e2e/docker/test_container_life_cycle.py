@@ -1,7 +1,5 @@
 """Names, ports, state, health and restart policies of standalone containers behave as in Docker."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The files of standalone containers through outages of their node."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

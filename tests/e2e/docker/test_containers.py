@@ -1,7 +1,5 @@
 """Containers, exec and logs through the Docker Engine API, with the real docker command."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

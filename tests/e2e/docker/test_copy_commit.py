@@ -1,7 +1,5 @@
 """Copies, changes, exports and commits of containers, whether they run or not."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import signal

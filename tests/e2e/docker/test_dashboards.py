@@ -1,7 +1,5 @@
 """Replays the reads of Portainer, Swarmpit, Dozzle and swarm-cronjob, and compares the responses with dockerd's."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

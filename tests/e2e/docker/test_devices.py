@@ -1,7 +1,5 @@
 """GPUs through CDI in real containers, with a specification over ordinary devices."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

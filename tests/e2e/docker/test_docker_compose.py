@@ -1,7 +1,5 @@
 """Docker Compose runs a project, changes it and removes it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs docker-py's own Swarm tests, with images from a registry."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The commands of docker 28 and 29 against a manager and a worker. The tasks of ``web`` run on the worker."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -3,8 +3,6 @@
 Tests cannot pull images, so an override file runs this machine's copy of each program in the test image.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

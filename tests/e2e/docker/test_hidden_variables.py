@@ -1,7 +1,5 @@
 """What Docker's API shows a reader of a stack with stored variables, on a manager and on a worker."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

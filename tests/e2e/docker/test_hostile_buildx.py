@@ -1,7 +1,5 @@
 """A client that abuses BuildKit's protocols can neither write outside its build nor exhaust the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

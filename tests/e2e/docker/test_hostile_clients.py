@@ -1,7 +1,5 @@
 """Malformed requests, huge bodies, slow clients and floods of connections do no harm."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

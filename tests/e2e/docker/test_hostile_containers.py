@@ -1,7 +1,5 @@
 """Team members send specs of standalone containers that no client would write."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A task with a Docker socket can neither leave its team nor starve other clients."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Through every entry point, a service knows the platforms of its image in a real registry."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Images, registries and volumes through the Docker Engine API, with real clients and a real registry."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """What inspect says about real containers: networks, ports and volumes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Members of a team run containers as easily as others do, and clean up after them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The docker command's views of the daemon, its nodes and their events."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """The events of a node's images, volumes and networks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Sends one table of services through every entry point. Each must store an equivalent service, or refuse it alike."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Callable, Iterator

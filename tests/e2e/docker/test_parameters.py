@@ -1,7 +1,5 @@
 """Query parameters mean the same on every endpoint, and nothing unsupported is accepted silently."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.docker.clients import ApiClient

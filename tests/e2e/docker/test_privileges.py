@@ -1,7 +1,5 @@
 """The privileges of the administrators' services, through both command lines."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

@@ -1,7 +1,5 @@
 """Replays problems that users have reported with other implementations of the Docker Engine API."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

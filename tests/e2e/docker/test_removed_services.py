@@ -1,7 +1,5 @@
 """A removed service keeps its name and ports until its tasks have stopped. Every client waits for that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path

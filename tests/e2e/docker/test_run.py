@@ -1,7 +1,5 @@
 """Standalone containers, with ``docker`` and with ``orch``."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

@@ -1,7 +1,5 @@
 """``orch run`` with secrets, files of variables and the settings of a service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

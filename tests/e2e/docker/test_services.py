@@ -1,7 +1,5 @@
 """Services and tasks through the Docker API."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """A team deploys behind a common proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

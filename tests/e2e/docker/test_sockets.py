@@ -1,7 +1,5 @@
 """The sockets of the Docker Engine API on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import stat

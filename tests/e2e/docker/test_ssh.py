@@ -1,7 +1,5 @@
 """``orch`` and ``docker`` through a real sshd on loopback. tests/e2e/guest/test_ssh.py covers the installed node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

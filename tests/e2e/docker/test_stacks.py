@@ -1,7 +1,5 @@
 """``docker stack`` and ``orch deploy`` manage the same stacks, networks, secrets and configs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """A stack that `orch stack stop` has stopped, with real nodes and Docker's client."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground

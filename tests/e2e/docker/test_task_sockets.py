@@ -1,7 +1,5 @@
 """Tasks that mount Docker's socket."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A team on a real cluster: its directory, placement and socket, through both command lines and on a worker."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass

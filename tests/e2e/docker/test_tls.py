@@ -1,7 +1,5 @@
 """The Docker Engine API over TLS with client certificates."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

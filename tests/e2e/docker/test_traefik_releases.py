@@ -1,7 +1,5 @@
 """A real Traefik with its default settings, which polls every 15 s and routes to task addresses, loses no request."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

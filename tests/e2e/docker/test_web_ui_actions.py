@@ -1,7 +1,5 @@
 """The web UI's actions, editor and shell against a real cluster, called as its socket calls them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shlex

@@ -1,7 +1,5 @@
 """The Docker API on a worker, and across changes of a node's role and membership."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Every page works for a reader who runs its blocks in order."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A fault test that drives orch only through its command line. See README.md in this directory."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

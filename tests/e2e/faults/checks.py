@@ -1,7 +1,5 @@
 """The checkers. They read running processes and leaked resources from the kernel rather than from orch."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the ``orch`` command against a playground."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The faults. Each one registers its own repair."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

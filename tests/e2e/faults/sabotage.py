@@ -1,7 +1,5 @@
 """Breaks each promise in a real cluster, to show that its checker fails."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A run: rounds of faults, repairs and checks."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

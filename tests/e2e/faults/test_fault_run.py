@@ -1,7 +1,5 @@
 """Short runs of the fault test."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Clients write on every node while a volume fails over automatically after partitions, power cuts and disk faults."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

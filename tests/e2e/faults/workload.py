@@ -1,7 +1,5 @@
 """The stack under test. Its programs ignore SIGTERM, so that a slot that does not wait overlaps for seconds."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Tasks on a kernel that enforces AppArmor, as those of Debian and Ubuntu do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

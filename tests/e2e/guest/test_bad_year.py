@@ -1,7 +1,5 @@
 """A cluster of the last release is upgraded, loses its database's host, and then all hosts. Each runs under systemd."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Containers on a host with only cgroup v2."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

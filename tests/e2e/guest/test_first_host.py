@@ -1,7 +1,5 @@
 """A user's first host: systemd, cgroup v2 and ufw. No playground has the first two, or the sandbox of orchd's unit."""
 
-from __future__ import annotations
-
 import socket
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 `pytest -s` shows each command with its output, and the times at which it starts and ends.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

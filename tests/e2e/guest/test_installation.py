@@ -1,7 +1,5 @@
 """Follows docs/guides/nodes.md on two hosts that boot with systemd, from installation to removal."""
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Networks that need WireGuard, VLAN or ipvlan support, which test hosts often lack."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """From three bare hosts to a cluster with `orch node add`, and to the next version with `orch node upgrade`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import time

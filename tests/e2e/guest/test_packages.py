@@ -1,7 +1,5 @@
 """The life of orch's package on hosts with systemd: installation, upgrades, failures and removal."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

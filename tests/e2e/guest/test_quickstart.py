@@ -1,7 +1,5 @@
 """The README's first command on freshly installed systems."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

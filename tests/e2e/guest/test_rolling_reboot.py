@@ -3,8 +3,6 @@
 Run it with ``-s`` to see the figures for docs/internals/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """What a node does for its tasks also works within the sandbox of orchd's unit, which a playground does not have."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Deploys through ssh to an installed node, first without Docker and then beside it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Pools, snapshots and fences on the kernel of Debian 12, which is the oldest that they support."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

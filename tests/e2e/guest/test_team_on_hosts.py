@@ -1,7 +1,5 @@
 """A new team's PostgreSQL on hosts with systemd and cgroup v2, and with the kernel of Debian 12."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A browser, and tabs that are signed in to a playground's page."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Readers and limited users can neither see nor do more in the web UI, also if they use its socket directly."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Users watch deploys in the web UI, and make changes there."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The dialogs of actions, the editor and the terminal, in a browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A failover from the web UI."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

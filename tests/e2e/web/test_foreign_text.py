@@ -1,7 +1,5 @@
 """Text from stack files, labels and programs is shown as it is, and never becomes part of the page."""
 
-from __future__ import annotations
-
 import json
 from urllib.parse import quote
 

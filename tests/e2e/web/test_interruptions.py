@@ -1,7 +1,5 @@
 """What a user is doing survives reloads, outages and live updates, and a page that has slept says so."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

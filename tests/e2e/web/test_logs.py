@@ -1,7 +1,5 @@
 """The view of logs stays complete through outages, and usable whatever tasks print and users type."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

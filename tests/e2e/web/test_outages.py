@@ -1,7 +1,5 @@
 """The web UI of a real manager shows a cluster of several nodes, and never looks current when it is not."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A shop with a schedule, autoscaling, a pod and a GPU gives its reasons everywhere, and survives Docker's clients."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

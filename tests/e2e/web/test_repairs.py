@@ -1,7 +1,5 @@
 """Repairs in the web UI. With ``ORCH_PICTURES=DIRECTORY``, the tests leave pictures of what they see."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The overview and a service's chart show real requests through a failing canary and its rollback."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

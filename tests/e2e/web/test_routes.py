@@ -1,7 +1,5 @@
 """Users reach a playground's routes from their machine, and see them in the web UI."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

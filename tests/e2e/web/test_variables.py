@@ -1,7 +1,5 @@
 """A team member changes a stack's variables with the web UI alone."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every view, dialog and state is accessible and fits the screen, in both themes and at both widths."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The manager's and the gateway's accounts get their own files, and cannot trick root into giving them others."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """How a node reads CDI specifications, and which devices tasks get from them."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 The tests move the event loop's clock forward, so that minutes of waiting take no time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

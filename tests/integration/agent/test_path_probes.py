@@ -1,7 +1,5 @@
 """Measuring the path MTU with probes."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.network.probe_packets import Packet, path_mtu, ping

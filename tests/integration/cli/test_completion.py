@@ -1,7 +1,5 @@
 """Shell completion in real shells. Bash and zsh are driven through a terminal, so that they split the line."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

@@ -1,7 +1,5 @@
 """Where the command line gets the package for a host, and what arrives there."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

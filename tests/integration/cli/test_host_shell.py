@@ -1,7 +1,5 @@
 """The root shell of `orch node add`, with a stand-in for ssh that runs the remote command on this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

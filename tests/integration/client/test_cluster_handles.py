@@ -1,7 +1,5 @@
 """The client's handles for the cluster, nodes, networks and configs, against a real manager."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

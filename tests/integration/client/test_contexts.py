@@ -1,7 +1,5 @@
 """Remote access from the command line: contexts, tokens and user certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The examples of `x-orch` features stay valid for ``docker stack config``."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """Neither a package index nor another user of the host decides what a package contains, or what its removal ends."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Scripts stand in for apt. tests/e2e/guest/test_packages.py installs the real package.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The wheel and the source archive work without the checkout, and a release has all its parts."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Validates the Prometheus, Grafana and systemd files in deploy/."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

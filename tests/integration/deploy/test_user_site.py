@@ -1,7 +1,5 @@
 """After `pip install --user`, every program works, and none imports anything from the current directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.paths import ROOT

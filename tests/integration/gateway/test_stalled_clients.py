@@ -1,7 +1,5 @@
 """A client that has stopped reading cannot fill the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """How answers reach a page that reads slowly, not at all, or no longer."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

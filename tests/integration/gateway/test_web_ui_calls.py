@@ -1,7 +1,5 @@
 """The calls of a page, and the feed behind them, against real managers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

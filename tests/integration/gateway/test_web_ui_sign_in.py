@@ -1,7 +1,5 @@
 """Signing in to the web UI, with a real manager and a real gateway process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The web UI's figures, from simulated nodes through a real manager, client and feed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

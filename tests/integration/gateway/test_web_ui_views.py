@@ -1,7 +1,5 @@
 """The calls behind the web UI's logs, events and volumes, against a real manager."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Serving routes with a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

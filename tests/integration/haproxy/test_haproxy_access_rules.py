@@ -1,7 +1,5 @@
 """Addresses, passwords and public paths, on a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

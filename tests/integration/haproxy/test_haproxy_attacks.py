@@ -1,7 +1,5 @@
 """Ways around access rules that lead through a trusted proxy, an open host or a public path, on a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 

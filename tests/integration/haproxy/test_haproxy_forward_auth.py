@@ -1,7 +1,5 @@
 """Forward authentication, on a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """A real HAProxy behind a balancer, and the responses that it makes itself."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Routes with `protocol: h2c` in the real HAProxy, between real gRPC clients and servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The process of the real HAProxy: reloads, crashes, upgrades and its saved state."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Sticky routes in the real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

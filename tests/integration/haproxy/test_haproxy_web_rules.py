@@ -1,7 +1,5 @@
 """A route's redirects, headers, compression and rate limits in the real HAProxy, over HTTP/1.1 and HTTP/2."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

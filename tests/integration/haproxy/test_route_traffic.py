@@ -1,7 +1,5 @@
 """Request metrics, reports to the leader and the access log, with a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Exported archives can be loaded by orch, by other tools, and by nodes that already have some layers."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

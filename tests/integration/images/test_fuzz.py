@@ -1,7 +1,5 @@
 """Randomly corrupted archives are unpacked or rejected without touching anything outside the target."""
 
-from __future__ import annotations
-
 import io
 import random
 import shutil

@@ -1,7 +1,5 @@
 """The ordering process against a real ACME server on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

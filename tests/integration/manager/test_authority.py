@@ -1,7 +1,5 @@
 """The certificate authority of a real manager: joining, renewal, revocation and root CA rotation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

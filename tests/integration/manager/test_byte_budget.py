@@ -1,7 +1,5 @@
 """A real manager's budget for the requests and unread answers of its callers."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Changing the settings of a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

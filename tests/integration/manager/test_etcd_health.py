@@ -1,7 +1,5 @@
 """What the commands say about a real etcd that is healthy, short of members or full, and whether their advice works."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

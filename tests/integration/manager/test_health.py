@@ -1,7 +1,5 @@
 """The manager's standard gRPC health service."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real manager under attack from anonymous peers and compromised workers."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import AsyncExitStack, ExitStack, suppress

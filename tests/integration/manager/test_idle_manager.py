@@ -1,7 +1,5 @@
 """A manager that has nothing to do sleeps."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Large stacks, reports and lists, against a real manager process."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Durability, error messages and streams of a real manager process."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Replacing managers under load, and recovering a cluster from one survivor."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from functools import partial

@@ -1,7 +1,5 @@
 """Real manager processes on a real etcd: joining, locking, and running without the state."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

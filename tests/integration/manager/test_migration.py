@@ -1,7 +1,5 @@
 """`orch cluster migrate` with real manager processes and a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """Real managers of the previous release and of this tree have a working leader at every stage of an upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

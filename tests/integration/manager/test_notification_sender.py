@@ -1,7 +1,5 @@
 """The sending process delivers to real servers, and explains failures without the URL."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Literal

@@ -1,7 +1,5 @@
 """What team members and readers can reach, against a real manager process."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Stacks that are deployed object by object, as Docker's client does it, against a real manager process."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Backup, restore, autolock and rejoining with real manager processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

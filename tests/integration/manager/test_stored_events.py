@@ -1,7 +1,5 @@
 """Stored events with real manager processes: failover, both datastores, new managers and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

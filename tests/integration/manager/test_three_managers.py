@@ -1,7 +1,5 @@
 """Forwarding, elections and membership with real manager processes over mutual TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """All of orch's clients and servers require TLS 1.3."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

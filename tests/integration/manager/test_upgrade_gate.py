@@ -1,7 +1,5 @@
 """A manager runs neither the leader's services nor its handlers on the old form, and admits no old manager later."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Adding, listing and removing users, and what a removal or a root CA rotation does to open connections."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

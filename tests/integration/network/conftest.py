@@ -1,7 +1,5 @@
 """Fixtures that give each test its own node namespace and an external client namespace."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

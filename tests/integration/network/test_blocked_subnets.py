@@ -1,7 +1,5 @@
 """Routers block the cluster's subnets with a few merged routes, and never unblock an address while these change."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

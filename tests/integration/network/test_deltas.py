@@ -1,7 +1,5 @@
 """Changes that reach the network process one by one leave the same state as a complete set."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

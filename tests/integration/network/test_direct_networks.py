@@ -1,7 +1,5 @@
 """Direct networks: macvlan on a host interface or on a VLAN that orch creates."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import TYPE_CHECKING
 

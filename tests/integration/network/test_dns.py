@@ -1,7 +1,5 @@
 """The DNS server at 127.0.0.11, as seen from tasks."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

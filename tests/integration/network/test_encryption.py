@@ -1,7 +1,5 @@
 """Encrypted networks between two nodes, checked with packet captures."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fault injection: any kernel request, mount or journal write may fail or be interrupted by a crash."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

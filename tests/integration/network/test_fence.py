@@ -1,7 +1,5 @@
 """The kernel ends a lease, whatever becomes of the processes that renew it."""
 
-from __future__ import annotations
-
 import json
 import socket
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A task's network works as soon as it is attached."""
 
-from __future__ import annotations
-
 import os
 import re
 

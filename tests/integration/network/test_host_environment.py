@@ -3,8 +3,6 @@
 The lab's client namespace acts as the LAN. It has no route to anywhere else.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

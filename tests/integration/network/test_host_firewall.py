@@ -1,7 +1,5 @@
 """orch's traffic passes the host's own firewall, and nothing else does. The firewalls are rebuilt with nft."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

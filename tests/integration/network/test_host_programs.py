@@ -1,7 +1,5 @@
 """Conflicts between published ports and programs on the host."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

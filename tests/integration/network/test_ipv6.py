@@ -1,7 +1,5 @@
 """IPv6-only and dual-stack networks give the same guarantees as IPv4 networks."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -1,7 +1,5 @@
 """The routing mesh: a published port on a node without local tasks. Both nodes run the shipped firewall."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The MTU of a network that is in use."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A node opens nothing to its neighbours that was not published. The lab's client is the stranger."""
 
-from __future__ import annotations
-
 import errno
 import re
 import socket

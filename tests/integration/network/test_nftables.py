@@ -1,7 +1,5 @@
 """Rules and batches of set elements, applied by the real kernel."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import sys

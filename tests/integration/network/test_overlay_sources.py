@@ -1,7 +1,5 @@
 """A node takes VXLAN only from the cluster's nodes, without any firewall. The lab's client sends the packets."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The proxy, run by a real keeper and tested with real connections."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The administrators' tasks have CAP_NET_RAW. Crafted packets must stay within the same boundaries as ordinary ones."""
 
-from __future__ import annotations
-
 import array
 import contextlib
 import fcntl

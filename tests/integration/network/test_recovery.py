@@ -1,7 +1,5 @@
 """The network process recovers from crashes and drift, and leaks nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

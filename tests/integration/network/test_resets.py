@@ -1,7 +1,5 @@
 """Every kind of client gets a reset when its task is gone, without sending anything. The nodes run the firewall."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """HAProxy's user, and nobody else, reaches tasks through the ports of their routers."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """The network process takes over the firewall rules of the last release without disturbing traffic."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Networks that grow, and the routes that a node reports."""
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec.structs import replace

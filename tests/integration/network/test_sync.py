@@ -1,7 +1,5 @@
 """The agent keeps a real network process in line with its assignments."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Task traffic on one node: direct, load-balanced, published and outbound."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections import Counter

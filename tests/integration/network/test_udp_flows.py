@@ -1,7 +1,5 @@
 """A sender that keeps its source port, as syslog and WireGuard do, follows every change of a published port."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Fixtures for tests that run real containers. Each node is checked for leaks at teardown."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The pool keeps its volumes through a full disk, a power cut and a crash, and never shows them empty."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -3,8 +3,6 @@
 The tests compare inodes and read mount flags instead of attacking, so that a failure does not damage the machine.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

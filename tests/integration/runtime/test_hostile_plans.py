@@ -3,8 +3,6 @@
 The tests use decoy files or read mount flags, so that a failure does not damage the machine.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

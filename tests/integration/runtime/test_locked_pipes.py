@@ -1,7 +1,5 @@
 """A program that holds the kernel's lock of one of its streams delays only that stream."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Container standard input, terminals and attached clients."""
 
-from __future__ import annotations
-
 import array
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The core of the cgroup v2 back end on a real cgroup2 mount; it needs no controller."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `orch-runtime` command line on a real node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Recovery after the runtime's processes are killed at arbitrary points."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

@@ -1,7 +1,5 @@
 """Known container escapes, attempted against the supervisor. The CVE numbers refer to other runtimes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Commands inside containers, and log files."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

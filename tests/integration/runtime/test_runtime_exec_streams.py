@@ -1,7 +1,5 @@
 """Exec commands that stream through pipes or a terminal."""
 
-from __future__ import annotations
-
 import array
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """When disk space or file descriptors run out, containers keep running and every exit is eventually reported."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """A freeze stops containers for a snapshot, and always ends."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable

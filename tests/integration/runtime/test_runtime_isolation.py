@@ -1,7 +1,5 @@
 """What a container sees, and what it cannot reach."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

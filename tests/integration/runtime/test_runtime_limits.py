@@ -1,7 +1,5 @@
 """Limits, usage, freezing and out-of-memory reports."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Logging under pressure: a full disk drops lines, and a stopped supervisor delays them."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A container neither holds the data of the node's other containers nor delays them with its files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

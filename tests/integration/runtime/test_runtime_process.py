@@ -1,7 +1,5 @@
 """The program's process: exit codes, users, environment, signals, init."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

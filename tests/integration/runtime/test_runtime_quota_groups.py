@@ -1,7 +1,5 @@
 """The containers of a quota, and the helpers that work for them, share one limited cgroup."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Health checks run below a reaper, so they leave no process in a container whose init reaps nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An upgrade replaces the supervisor, and the keeper if necessary, while containers keep running."""
 
-from __future__ import annotations
-
 import json
 import os
 

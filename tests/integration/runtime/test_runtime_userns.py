@@ -1,7 +1,5 @@
 """User namespaces and AppArmor profiles in the supervisor."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

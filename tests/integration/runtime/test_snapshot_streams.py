@@ -1,7 +1,5 @@
 """Snapshots travel between real pools, and a hostile stream reaches nothing but its own staging directory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -1,7 +1,5 @@
 """A snapshot equals the volume at the moment of the freeze, whatever has changed since the live pass."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Mounting volumes and images with the real kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A run of the tests reports what happened: hangs stay alone, and the summary hides no failure."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

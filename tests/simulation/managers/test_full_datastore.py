@@ -1,7 +1,5 @@
 """A leader whose datastore refuses writes keeps leading, and its nodes stay up."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Updates and drains keep the spread, and keep a task serving, on a whole manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

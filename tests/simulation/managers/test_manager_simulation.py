@@ -1,7 +1,5 @@
 """A manager with unreliable agents converges to the desired state after any sequence of requests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """No stored object can stop the leader: an exception marks that object, and everything else continues."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Logs that outlive their tasks: a manager's answer from the real files of a node, and from nodes that misbehave."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

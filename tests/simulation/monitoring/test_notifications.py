@@ -1,7 +1,5 @@
 """The leader's notifications, in virtual time. Only the sending process is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

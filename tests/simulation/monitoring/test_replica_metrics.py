@@ -1,7 +1,5 @@
 """The metrics behind the alert on missing replicas."""
 
-from __future__ import annotations
-
 import asyncio
 
 from prometheus_client import CollectorRegistry

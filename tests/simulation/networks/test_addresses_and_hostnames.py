@@ -1,7 +1,5 @@
 """Automatic subnets and host name templates in a whole manager."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

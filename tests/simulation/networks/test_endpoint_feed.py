@@ -1,7 +1,5 @@
 """A snapshot plus deltas equals the current state, through any changes, slow readers and disconnects."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from compression import zstd

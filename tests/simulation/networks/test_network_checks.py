@@ -1,7 +1,5 @@
 """The leader's network checks: what they store, and when."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

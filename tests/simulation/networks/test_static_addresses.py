@@ -1,7 +1,5 @@
 """A service with a static address either gets it or is refused. It never waits for it forever."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_proto.objects_pb2 import Service, Task

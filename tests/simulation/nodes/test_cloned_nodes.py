@@ -1,7 +1,5 @@
 """Two hosts that have the same node's certificate, because one is a clone of the other's disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """CDI devices on a whole manager with simulated agents, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

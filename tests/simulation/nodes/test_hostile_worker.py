@@ -1,7 +1,5 @@
 """Nothing that one worker reports may stop the leader or inflate the tasks of other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections import Counter

@@ -1,7 +1,5 @@
 """An image that no registry has is kept on two nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A task goes only to a node that can run a platform of its image, however the image was pinned."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Node outages and leader changes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

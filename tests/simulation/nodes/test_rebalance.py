@@ -1,7 +1,5 @@
 """A rebalance spreads replicas evenly without losing one, on a whole manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A node that was down keeps the tasks that could not move, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A release that places a service away from its data waits, while the old task serves, until the volume is moved."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """An update stops at its canaries, and the stable revision keeps the other slots. A whole manager, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

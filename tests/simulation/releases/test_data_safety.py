@@ -1,7 +1,5 @@
 """A release starts no program on data that it is incompatible with."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Plans, updates, rollbacks and pruning agree with each other, on a whole manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Requests fail a release, and a canary promotes itself. A whole manager, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

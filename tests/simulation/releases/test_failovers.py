@@ -1,7 +1,5 @@
 """A failover loses only what it has said, and a move, a drain and a shutdown lose nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a user reads after a release has failed."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Each part of a service's spec changes in turn. The plan, the tasks and both rollbacks do what its effect says."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import NamedTuple
 

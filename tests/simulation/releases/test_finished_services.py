@@ -1,7 +1,5 @@
 """A service that is written as for Compose, without a restart policy, is finished when it exits with code 0."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What a failover does about other operations and about old tasks, and what happens when it is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager

@@ -1,7 +1,5 @@
 """A deploy names the changes that it undoes, if they were made outside the stack file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The plans of scaling, restarts, rollbacks and drains predict what then happens, and write nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A pod has one rollout, whichever member changes or fails."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A task without a health check is ready when it listens, and a clean exit is no crash."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 See "Releases" in docs/internals/development.md.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test

@@ -1,7 +1,5 @@
 """Rollbacks of services and stacks return to what last succeeded, on a whole manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The plans of repairs change nothing, and say what the repair then does."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """After a cluster restore, services follow ``depends_on`` even if the backup has caught them in a rollout."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """No rollback returns to a revision that an earlier rollback has abandoned, unless the user asks for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Routes and published ports during releases, as every node would serve them at every moment."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -3,8 +3,6 @@
 A simulated program runs until the test ends it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Managers stream the status of the services that a client waits for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """What the stable revision keeps, and what it must not take back, while a new revision waits or is paused."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A stack's release removes last, and its rollback repeats no work and needs no client."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 

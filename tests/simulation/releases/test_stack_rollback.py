@@ -1,7 +1,5 @@
 """A stack's history records phases, and keeps what a rollback needs, on a whole manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

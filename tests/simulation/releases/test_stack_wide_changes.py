@@ -3,8 +3,6 @@
 Volume policies, networks, secrets, configs, quotas and the ports of other services do not roll back with a service.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 `Maintain` checks that nothing runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

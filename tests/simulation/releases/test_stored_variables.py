@@ -1,7 +1,5 @@
 """Stored variables fill every deploy, change through releases, and never bring back what was rolled back."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable

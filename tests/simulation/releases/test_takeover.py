@@ -1,7 +1,5 @@
 """When the new task of a start-first rollout displaces the old one, if no health check vouches for it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An update continues past the failures that its configuration tolerates."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A deploy chooses safe update settings for the keys that a stack file leaves out (decision 117)."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

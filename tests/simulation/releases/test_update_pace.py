@@ -1,7 +1,5 @@
 """What blocks an update, and what must not."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A wait ends in time and with the right outcome, also for unusual services and clocks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The client's waits end when their result is true. They run against a complete manager, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A small request with routes and access rules cannot multiply the leader's work."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

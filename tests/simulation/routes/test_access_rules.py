@@ -1,7 +1,5 @@
 """The life cycle of access rules on a whole manager. See docs/decisions/0103-access-rules.md."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The leader's certificates for routes, in virtual time. Only the ordering process is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from typing import Any

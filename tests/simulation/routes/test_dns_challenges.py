@@ -1,7 +1,5 @@
 """Orders through DNS-01, in virtual time. Only the ordering process is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

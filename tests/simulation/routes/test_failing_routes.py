@@ -1,7 +1,5 @@
 """A route whose requests fail is a problem, with its cause. A whole manager, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

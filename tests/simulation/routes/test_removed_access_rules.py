@@ -1,7 +1,5 @@
 """A host that has left returns with its last access rules, whatever brings it back, unless that declares the host."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

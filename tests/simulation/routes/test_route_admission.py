@@ -1,7 +1,5 @@
 """Who may route which host, on a whole manager. Stacks come from stack files, as a user writes them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """When the managers refuse a route, the user learns its file and line."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch._stack_apply import locating_refusals

@@ -1,7 +1,5 @@
 """A route's redirects, headers, compress and rate_limit, and floods of wrong passwords, on a whole manager."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

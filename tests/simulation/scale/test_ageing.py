@@ -1,7 +1,5 @@
 """The leader keeps nothing about services that are gone, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import deque

@@ -1,7 +1,5 @@
 """Counts what wakes a manager and an agent while nothing happens, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 These tests look at the whole manager. The other `test_scale_*` files look at its parts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

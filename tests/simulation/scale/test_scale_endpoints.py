@@ -1,7 +1,5 @@
 """The dispatcher's work, messages and bytes grow with a change and with the nodes that it concerns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

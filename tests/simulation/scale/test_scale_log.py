@@ -1,7 +1,5 @@
 """What a task adds to the log does not depend on the size of its spec."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The work of the control loops and of admission grows with a change, not with the cluster or the service."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The cost of a read grows with its answer, not with the cluster."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Streams that involve all nodes at once: the logs of a global service, and its image on the way to every node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Heartbeats, attaching and calls to nodes cost each node the same in a cluster of any size."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import random

@@ -1,7 +1,5 @@
 """What the store's watchers do for one change does not depend on the number of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

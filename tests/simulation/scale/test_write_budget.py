@@ -1,7 +1,5 @@
 """The limit on writes that a node causes."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.dispatcher import task_statuses

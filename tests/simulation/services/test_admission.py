@@ -1,7 +1,5 @@
 """Admission on a whole manager: stacks and single objects get the same defaults and the same refusals."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Autoscaling: a complete manager in virtual time, whose nodes report a load that the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

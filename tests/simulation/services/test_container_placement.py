@@ -1,7 +1,5 @@
 """A standalone container stays on the node that has its files."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

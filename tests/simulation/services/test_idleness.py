@@ -1,7 +1,5 @@
 """Scale to zero and the leader's request figures: a complete manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """A job's task that never started on a lost node starts elsewhere, and never on both."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Pods are placed, started and replaced together, on a whole manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Schedules through the calendar, with leader kills, lost writes, outages, node failures and steps of the clock."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Scheduled jobs on a whole manager with simulated agents, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

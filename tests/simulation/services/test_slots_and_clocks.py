@@ -1,7 +1,5 @@
 """A slot waits for its previous task, and delays keep their length whatever the wall clocks do."""
 
-from __future__ import annotations
-
 import asyncio
 from operator import methodcaller
 

@@ -1,7 +1,5 @@
 """The values of a stack's stored variables reach no reader, plan, event or audit record."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Registry logins live as long as their owners, and no request reaches them or any other internal object."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Every way to write a team's object checks the permissions, whoever calls."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Awaitable, Iterator

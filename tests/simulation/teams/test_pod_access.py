@@ -1,7 +1,5 @@
 """A pod is no way into another owner's service, or to more than a team's permissions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Quotas on a whole manager with simulated agents, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """An admin shares a network with a team."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A change of a team strands none of its services, and the advice of a refusal works."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

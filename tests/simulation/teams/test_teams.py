@@ -1,7 +1,5 @@
 """Teams are created, narrowed and removed without leaving anything beyond their permissions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

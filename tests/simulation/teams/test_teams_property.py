@@ -4,8 +4,6 @@ The calls pass the manager's interceptor, as those of the CLI, Docker's API, the
 The rules are written out again here, so that a fault in the manager's own rules cannot hide itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import posixpath
 import random

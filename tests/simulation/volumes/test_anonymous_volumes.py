@@ -1,7 +1,5 @@
 """The replicas of a deployed stack keep their anonymous volumes (decision 123)."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """A volume gets a backup only if that can work, and never loses it in silence."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The leader's part of backups: the target, the schedule, the records and the retention."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, patch
 

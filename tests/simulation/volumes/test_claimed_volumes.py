@@ -1,7 +1,5 @@
 """A compromised worker can list any volume. That alone gets it no data, no password and no room on other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from unittest.mock import AsyncMock, patch

@@ -1,7 +1,5 @@
 """A plan names the node on which the client fills the volume of a writable directory."""
 
-from __future__ import annotations
-
 import asyncio
 
 from google.protobuf import text_format

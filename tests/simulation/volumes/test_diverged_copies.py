@@ -1,7 +1,5 @@
 """A copy that may have the newest data is deleted only by a command that names it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Automatic failover is refused where fencing could be bypassed, and status says when it would not happen."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

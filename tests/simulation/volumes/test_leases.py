@@ -1,7 +1,5 @@
 """The old node has stopped answering before a volume fails over automatically. See decision 108."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

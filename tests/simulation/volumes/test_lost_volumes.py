@@ -1,7 +1,5 @@
 """Data that is lost with its node stays on record, and its tasks wait until it is restored or given up."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

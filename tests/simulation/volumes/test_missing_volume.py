@@ -1,7 +1,5 @@
 """A volume that is on record, but missing from its node's disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 from orch_manager.state import task_states

@@ -1,7 +1,5 @@
 """Operations outlive their clients, lock their volumes, and do only what has been confirmed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """``orch stack rm --volumes`` deletes only what belongs to the stack alone."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

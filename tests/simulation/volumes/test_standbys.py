@@ -1,7 +1,5 @@
 """The leader keeps standbys within their period, replaces them, and never deletes the last one."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from unittest.mock import patch

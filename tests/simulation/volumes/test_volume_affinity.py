@@ -1,7 +1,5 @@
 """Tasks stay with the data of their named local volumes: a whole manager in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

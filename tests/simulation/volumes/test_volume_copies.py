@@ -1,7 +1,5 @@
 """No task gets an empty or outdated copy of a volume while the one that it means exists."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

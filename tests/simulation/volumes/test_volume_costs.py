@@ -1,7 +1,5 @@
 """Neither a worker's answers nor a team's volumes stall the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """``snapshots`` and ``standby``: their rules, what the plan and the status say, and the conversion of a copy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

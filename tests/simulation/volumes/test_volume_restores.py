@@ -1,7 +1,5 @@
 """The leader's part of a restore: which backups, which node, and what is kept."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

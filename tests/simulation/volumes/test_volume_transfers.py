@@ -1,7 +1,5 @@
 """The leader's part of moves and imports: checks, stopping and restarting tasks, and abandoned locks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Access rules and clients for the tests that use haproxy_harness.py."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from base64 import b64encode

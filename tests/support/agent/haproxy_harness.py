@@ -1,7 +1,5 @@
 """A real HAProxy on loopback, driven by `Ingress`, with small HTTP servers as its tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import functools

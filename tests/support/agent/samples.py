@@ -1,7 +1,5 @@
 """Sample images and log records."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Scripted replacements for the runtime and for task preparation."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

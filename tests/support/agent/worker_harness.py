@@ -1,7 +1,5 @@
 """A worker on a scripted node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The wrapper corrupts memory after tens of thousands of calls, so the process is replaced regularly.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor

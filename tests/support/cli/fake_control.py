@@ -2,8 +2,6 @@
 
 # ruff: noqa: N802, ARG002 - the names and parameters are gRPC's
 
-from __future__ import annotations
-
 import asyncio
 import io
 import socket

@@ -1,7 +1,5 @@
 """Runs commands against the in-memory Control service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sends a rising and then falling number of real requests to an autoscaled service, and records its replicas."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs database_writers.py in a task, and reads what it has found and acknowledged."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Playgrounds whose nodes form their cluster at addresses that the test chooses."""
 
-from __future__ import annotations
-
 from support.cluster.playground_driver import Playground
 from support.network.netlab import tool
 

@@ -1,7 +1,5 @@
 """Commands that several tests run against a playground."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A manager on a small disk, which can be filled."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

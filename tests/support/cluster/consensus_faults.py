@@ -1,7 +1,5 @@
 """Faults to inject while clients write. Each is held for a while and then repaired."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

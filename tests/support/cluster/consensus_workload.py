@@ -4,8 +4,6 @@ Registers are configs, with the value in a label because config data is immutabl
 call reads the whole set. Each client uses the local socket of one manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Finds the moments at which tests interrupt a backup or a standby."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from orch_playground.processes import ProcessId

@@ -1,7 +1,5 @@
 """A service that syncs rows to a volume with `failover`, and clients that write to it on every node."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import tarfile

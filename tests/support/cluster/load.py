@@ -8,8 +8,6 @@ flow per address. `optional` is like `new`, for a node that may be down: as with
 lost only if the node accepted the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 `shop:1` and `shop:2` have one and two migrations. The second migration of `shop:bad-migration` fails.
 """
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """BIND with the zone example.com, in network namespaces on a playground's switch."""
 
-from __future__ import annotations
-
 import base64
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Compares each node's kernel tables for a network with the cluster state."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, fields
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real registry on the loopback of one node of a playground, which no other node reaches."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Each node has its own installation. Scripts stand in for ssh and for the package
 ones.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

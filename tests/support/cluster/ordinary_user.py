@@ -3,8 +3,6 @@
 The account and its subordinate IDs exist only in a private mount namespace, so the host is not modified.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

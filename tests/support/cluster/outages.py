@@ -1,7 +1,5 @@
 """A shop with visitors on a real cluster, and ways to break it. Each outage lasts for the block of its context."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -3,8 +3,6 @@
 As by default, it rejects 5 % of the nonces and reuses half of the authorisations.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

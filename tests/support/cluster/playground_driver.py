@@ -1,7 +1,5 @@
 """Drives a playground through the command line and inspects it through the control API."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

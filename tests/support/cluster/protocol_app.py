@@ -1,7 +1,5 @@
 """Runs in a task. Serves gRPC, or Socket.IO and plain HTTP, on port 8080. It answers with its version and name."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Makes a playground's node short of space or memory, without taking much of either from the host."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

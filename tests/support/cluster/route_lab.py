@@ -1,7 +1,5 @@
 """A playground with a CA and a web application, for the tests and the benchmark of routes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Playgrounds shared by all test directories. tests/conftest.py registers the fixtures, so each starts only once."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The everyday operations that test_soak.py repeats. Each leaves the cluster as it found it."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

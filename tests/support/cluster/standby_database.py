@@ -1,7 +1,5 @@
 """A stand-in for a database with a standby, whose rows a test can write and read."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -5,8 +5,6 @@ nodes and commands from a Python environment of its own, which changes some defa
 There, `standby: 2s` is valid. Pass further defaults by name: `standby_playground(..., STANDBY_RETRY_MS=500)`.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Clients that access rules must keep out. They accept any certificate, and try again after any error."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A client for the test server in talker.c."""
 
-from __future__ import annotations
-
 import socket
 from functools import partial
 from pathlib import Path

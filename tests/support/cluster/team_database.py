@@ -1,7 +1,5 @@
 """The life of a new team's PostgreSQL, which is the same in a playground and on virtual hosts."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

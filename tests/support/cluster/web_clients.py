@@ -3,8 +3,6 @@
 All requests are POSTs, because proxies and clients may silently repeat a GET that failed.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Helpers that load stack files from strings, without touching the disk."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from orch_compose.loader import LoadedStack, LoadOptions, SourceFile, load_stack

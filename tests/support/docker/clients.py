@@ -1,7 +1,5 @@
 """Clients of the Docker Engine API for tests: the real ``docker`` command and plain HTTP."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """A stack file that uses many features."""
 
-from __future__ import annotations
-
 STACK = """
 services:
   web:

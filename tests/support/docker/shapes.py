@@ -1,7 +1,5 @@
 """Reduces JSON documents to their keys and types."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An HTTP client that signs in to the web UI as a browser does."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from typing import Any
 

@@ -5,8 +5,6 @@ The caller chooses the job, so triggers and the conditions of jobs are not evalu
 step that installs orch only has its arguments checked, because the test has no internet.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

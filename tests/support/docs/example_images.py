@@ -4,8 +4,6 @@ Each has the real program, which tests/scripts/install-example-programs.sh packs
 paths, volumes and stop signal, and its script in entrypoints/ reads the variables that the examples set.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

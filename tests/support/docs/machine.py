@@ -1,7 +1,5 @@
 """The reader's machine: private namespaces with a playground, and a shell that follows a page."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

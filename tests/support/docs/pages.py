@@ -1,7 +1,5 @@
 """Turns a Markdown page into the steps of a test. tests/e2e/docs/README.md describes the notation."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

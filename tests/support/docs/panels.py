@@ -3,8 +3,6 @@
 The arguments are the panel's title and Grafana's service. Standard input is the dashboard.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Writes an archive for `orch image load` with a real PostgreSQL as postgres:17 or 18. It needs no Debian root."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

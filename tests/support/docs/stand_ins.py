@@ -1,7 +1,5 @@
 """Images under well-known names, made of busybox and of programs on this machine."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """What the test of exhaustion knows about a call, whichever API it belongs to."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The hostile fixtures: a team's container, volume, image and configs, and registries that never finish an answer."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import tarfile

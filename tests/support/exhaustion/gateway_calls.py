@@ -1,7 +1,5 @@
 """Derives a call from each endpoint of the Docker API and each call of the web UI, and points it at the fixtures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

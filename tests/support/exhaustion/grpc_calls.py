@@ -1,7 +1,5 @@
 """Derives a call from each gRPC method and each of its kinds of request, and points its fields at the fixtures."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Watches the memory of a node's long-lived processes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Valid requests, into which the fuzzer writes one extreme value at a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.json_format import ParseDict

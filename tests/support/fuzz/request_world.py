@@ -1,7 +1,5 @@
 """A whole manager in virtual time, called through its interceptor, with one worker that compiles its tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

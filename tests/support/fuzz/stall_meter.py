@@ -1,7 +1,5 @@
 """An event loop in virtual time that measures, in CPU time, how long it is kept from its next iteration."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -6,8 +6,6 @@ built at first use and cached. The hosts install packages through ``package_prox
 The release `ARM64` is the exception: QEMU emulates that host, with the disk and the kernel from ``make-arm64-disk.sh``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Installs orch on virtual hosts, and runs a small site on them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

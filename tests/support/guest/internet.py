@@ -1,7 +1,5 @@
 """Gives the virtual hosts what rented servers find on the internet: DNS, an ACME CA, and a registry with images."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A stack that serves requests while its hosts reboot."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It runs User Mode Linux from ``build-kernel.sh``, which needs no host support an
 machine has one CPU and read-only access to the host's files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Runs parts of the test suite in a virtual machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """An HTTP proxy for apt and pip on the virtual hosts. It connects to package registries and to nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

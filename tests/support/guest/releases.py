@@ -1,7 +1,5 @@
 """Builds releases of the working tree for the virtual hosts, and installs their wheels as on a laptop."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

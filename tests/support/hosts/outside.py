@@ -1,7 +1,5 @@
 """A host on a playground's network that is not a node. It is both a client and a web server."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import threading

@@ -4,8 +4,6 @@ tests/scripts/install-firewalls.sh unpacks the programs. They run through on-hos
 configuration. The tests and orchd find the same wrappers on PATH.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A user who sets up a site on some hosts, and does only what orch tells them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -4,8 +4,6 @@ The search is Wing and Gong's (1993) with Lowe's memoisation (2017). The problem
 limit and reports when it reaches it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

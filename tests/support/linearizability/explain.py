@@ -1,7 +1,5 @@
 """Checks a history and reports a small, readable counterexample if it is not linearizable."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 
 from support.linearizability.checker import CheckResult, Finding, Search

@@ -1,7 +1,5 @@
 """Generators of linearizable histories, and a brute-force checker for small ones."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Hashable, Sequence

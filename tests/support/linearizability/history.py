@@ -1,7 +1,5 @@
 """Client operations with their invocation and response times, on a shared clock."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterable, Iterator

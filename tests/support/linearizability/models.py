@@ -1,7 +1,5 @@
 """The sequential specifications that histories are checked against."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol

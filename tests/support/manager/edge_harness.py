@@ -1,7 +1,5 @@
 """An ingress node that follows the assignments of a routed service."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from orch_agent.network.desired_state import LocalNode

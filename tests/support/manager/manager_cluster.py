@@ -1,7 +1,5 @@
 """Several real manager processes on loopback, with certificates of one cluster, as orchd would start them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

@@ -1,7 +1,5 @@
 """Backs up, restores and migrates a cluster of manager processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

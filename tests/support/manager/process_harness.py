@@ -1,7 +1,5 @@
 """Runs a scenario against a real manager process."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Stored objects without a store, for unit tests of the rules that read them."""
 
-from __future__ import annotations
-
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import State
 from orch_proto.objects_pb2 import Cluster

@@ -1,7 +1,5 @@
 """A blocking client with a method for each operation that the tests use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

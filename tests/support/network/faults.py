@@ -4,8 +4,6 @@ This runs as a separate program because it switches namespaces and forks for eac
 JSON object.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import errno

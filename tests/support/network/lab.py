@@ -1,7 +1,5 @@
 """A network namespace for a node, and another for a client outside it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

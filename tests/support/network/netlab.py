@@ -1,7 +1,5 @@
 """Helpers for network tests: namespaces, small servers, clients and polling."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A durable log on a simulated disk."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A TLS server with the authorisation interceptor and stub services."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stub implementations of all gRPC services. Any call that passes authorization gets an empty response."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

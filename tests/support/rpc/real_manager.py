@@ -1,7 +1,5 @@
 """Runs a real manager process with TLS, and issues certificates from its root CA."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

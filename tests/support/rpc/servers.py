@@ -1,7 +1,5 @@
 """Test certificates and real TLS servers on loopback."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Keys that take seconds to load. Larger ones of the same kinds take minutes or days."""
 
-from __future__ import annotations
-
 import ssl
 
 _PRIME = 2**3217 - 1

@@ -1,7 +1,5 @@
 """A member of a team, and sample requests and state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

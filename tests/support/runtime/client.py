@@ -1,7 +1,5 @@
 """A blocking client of the supervisor, with the operations and events that only tests use in this way."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any

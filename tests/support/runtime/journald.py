@@ -1,7 +1,5 @@
 """Runs the real systemd-journald in a private mount namespace, where the machine's journal is out of reach."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

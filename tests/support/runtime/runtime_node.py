@@ -1,7 +1,5 @@
 """A test runtime with its own keeper in a temporary directory and a busybox root file system."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Simulated agents that run tasks, fail them at random, disconnect and reconnect."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

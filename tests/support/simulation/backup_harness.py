@@ -1,7 +1,5 @@
 """A simulated cluster with a backup target. The nodes' part of each step is a model."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

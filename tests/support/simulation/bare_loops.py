@@ -1,7 +1,5 @@
 """The control loops on a real store, with nodes that exist only as objects. It is cheap enough for large clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Iterable

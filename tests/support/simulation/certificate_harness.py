@@ -1,7 +1,5 @@
 """A simulated cluster with a CA in place of the ordering process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Connects the Python client to a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Runs a complete manager with simulated agents, in virtual time and reproducibly from a seed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs standalone containers on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 from orch_manager.state import task_states

@@ -1,7 +1,5 @@
 """Counts work instead of timing it, so that a test can compare two cluster sizes on a busy machine."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator

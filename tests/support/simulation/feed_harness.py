@@ -1,7 +1,5 @@
 """A store and a dispatcher without control loops, and nodes that apply and confirm their assignments."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

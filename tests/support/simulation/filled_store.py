@@ -1,7 +1,5 @@
 """Fills a store with a large, healthy cluster, without the cost of deploying it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A simulated cluster with a routed service that scales to zero."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

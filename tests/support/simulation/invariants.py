@@ -1,7 +1,5 @@
 """Invariants that must hold after every write."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 

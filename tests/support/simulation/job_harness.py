@@ -1,7 +1,5 @@
 """A simulated cluster that runs jobs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from orch_cli.output.services import replicas_text

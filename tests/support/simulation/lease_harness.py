@@ -4,8 +4,6 @@ Both sides are the real ones. The kernel's fence is a deadline here; tests/integ
 real one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -4,8 +4,6 @@ The nodes run no containers. They report their tasks as an agent would, and answ
 `UsageHistory` with invented readings. Nothing needs root, and all traffic stays on loopback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

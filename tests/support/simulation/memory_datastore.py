@@ -1,7 +1,5 @@
 """An in-memory datastore whose log survives manager restarts and which can lose write outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

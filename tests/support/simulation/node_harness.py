@@ -1,7 +1,5 @@
 """A simulated cluster whose nodes fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Receives the notifications of a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Runs operations on a simulated cluster, as a whole or one store write at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A simulated cluster that runs pods."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

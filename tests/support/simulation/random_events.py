@@ -1,7 +1,5 @@
 """Random stacks, changes and faults for a simulated cluster."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

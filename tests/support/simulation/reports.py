@@ -1,7 +1,5 @@
 """Reads the events and the problems of a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

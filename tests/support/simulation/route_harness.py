@@ -1,7 +1,5 @@
 """A simulated cluster whose users deploy routes from stack files."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import datetime as dt

@@ -1,7 +1,5 @@
 """A simulated cluster with one stack, and the changes that tests make to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

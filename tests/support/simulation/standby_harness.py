@@ -1,7 +1,5 @@
 """A simulated cluster whose nodes have pools. Their part of each `SnapshotCall` is a model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """A simulated cluster to which administrators and the members of teams deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Random requests about teams and their stacks. Most parts of a request are allowed, so that many requests succeed."""
 
-from __future__ import annotations
-
 import copy
 import random
 from typing import Any

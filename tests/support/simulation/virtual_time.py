@@ -1,7 +1,5 @@
 """An event loop with a virtual clock. Waiting takes no real time, and ordering is deterministic."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors

@@ -1,7 +1,5 @@
 """A simulated cluster with a database on a local volume."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

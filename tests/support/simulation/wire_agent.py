@@ -1,7 +1,5 @@
 """A real manager process, and a minimal agent on its socket that reports every task as running."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The snapshot of a healthy cluster, for tests to damage."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

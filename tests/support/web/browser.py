@@ -1,7 +1,5 @@
 """Starts Chromium, and opens pages that record everything that a page must never do."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Fills a playground with the stacks of an imaginary company, and then breaks four things."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Users of a playground, each with a context in the playground's folder, and their pages."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

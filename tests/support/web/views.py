@@ -3,8 +3,6 @@
 The screenshots and the tests of accessibility and layout all go through this list.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A lost manager, a full disk or a busy node must not end the agent's work."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import subprocess

@@ -1,7 +1,5 @@
 """Applying assignment sets."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.assignments import Assignments, AssignmentSequenceError

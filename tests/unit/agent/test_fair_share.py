@@ -1,7 +1,5 @@
 """No client can take all of a node's streams or threads."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

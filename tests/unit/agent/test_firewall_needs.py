@@ -1,7 +1,5 @@
 """The rules that a node needs in its host's firewall. tests/e2e/cluster/hosts/test_openings.py runs such rules."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A task cannot use the agent's work on its files, logs or templates against the node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The agent's links to the local processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

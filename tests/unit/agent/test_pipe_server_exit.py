@@ -1,7 +1,5 @@
 """A stopping agent leaves no pipe server behind, and never hangs on one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The failure of one relayed call stays with that call."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Concurrent callers share one run of the same work."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """How the build process obtains the cluster's registry credentials."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Env files whose values are stored, and never shown again."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Questions, and ``--yes``."""
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

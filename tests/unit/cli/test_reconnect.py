@@ -1,7 +1,5 @@
 """A command never mistakes a silent manager for a quiet cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

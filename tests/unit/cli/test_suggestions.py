@@ -1,7 +1,5 @@
 """A command that a user guesses, or that orch has renamed, fails with advice that works."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Builds and transfers through the client: progress, errors and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import signal

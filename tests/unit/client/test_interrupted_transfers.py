@@ -1,7 +1,5 @@
 """What the client makes of a volume transfer that an election interrupts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock, Mock

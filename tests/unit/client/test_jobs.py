@@ -1,7 +1,5 @@
 """The client's list of jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Which relative mounts stay bind mounts, are shipped or become volumes, and how a directory is read for its volume."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What a deploy makes of the files and read-only directories that a stack mounts by a relative path."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """Addresses that become arguments of ssh."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a deploy builds, and on which images."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stacks and services as a Python program uses them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import pickle

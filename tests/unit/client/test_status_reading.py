@@ -1,7 +1,5 @@
 """Status reads the cluster in several calls, between which it may change."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

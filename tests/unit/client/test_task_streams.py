@@ -1,7 +1,5 @@
 """Streams to tasks end cleanly, whoever ends them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

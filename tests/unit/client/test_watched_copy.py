@@ -1,7 +1,5 @@
 """A watched copy, and the waits that use one, outlast a lost connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """``x-orch.autoscale`` in stack files."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_compose.syntax.report import ComposeError

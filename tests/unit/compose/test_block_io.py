@@ -1,7 +1,5 @@
 """``blkio_config`` and ``cpuset`` as limits of a service's tasks."""
 
-from __future__ import annotations
-
 from orch_proto.types_pb2 import BlockDeviceLimit
 from support.compose.loading import service
 

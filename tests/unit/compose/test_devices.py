@@ -1,7 +1,5 @@
 """Requests for GPUs and other CDI devices in stack files."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_model.access.permissions import allows_privilege

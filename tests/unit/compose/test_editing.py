@@ -1,7 +1,5 @@
 """An edit of a stack's stored source keeps what runs, and gets nothing from the machine that loads it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Service inheritance with ``extends``."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_proto.specs_pb2 import ContainerSpec

@@ -1,7 +1,5 @@
 """The ``post_start`` and ``pre_stop`` hooks."""
 
-from __future__ import annotations
-
 from orch_proto.types_pb2 import Hook
 from support.compose.loading import container, service_problems
 

@@ -1,7 +1,5 @@
 """Job modes and generic resources in stack files."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.compose.loading import service, service_problems

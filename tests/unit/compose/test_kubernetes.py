@@ -1,7 +1,5 @@
 """The translation of stacks into Kubernetes manifests."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

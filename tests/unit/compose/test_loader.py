@@ -1,7 +1,5 @@
 """Loading complete stack files."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_proto.types_pb2 import (

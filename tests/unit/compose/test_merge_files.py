@@ -1,7 +1,5 @@
 """Merging several stack files."""
 
-from __future__ import annotations
-
 from orch_proto.specs_pb2 import ServiceSpec
 from support.compose.loading import load, problems
 

@@ -1,7 +1,5 @@
 """Networks other than plain overlays."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.compose.loading import load, problems, service

@@ -1,7 +1,5 @@
 """``network_mode: service:NAME`` in a stack file."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch import edit_stack

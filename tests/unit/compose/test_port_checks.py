@@ -1,7 +1,5 @@
 """HTTP and TCP health checks in stack files, flags and Docker's format."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_cli.errors import UsageError

@@ -1,7 +1,5 @@
 """Parsing and validation of privileges."""
 
-from __future__ import annotations
-
 from orch_model.access import privileges
 from orch_proto.types_pb2 import DeviceMapping
 from support.compose.loading import container, service, service_problems

@@ -1,7 +1,5 @@
 """The options of routes mean the same everywhere, and no mistake in them leaves a host open."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch import edit_stack

@@ -1,7 +1,5 @@
 """Routes, canaries and idle times in stack files."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch import edit_stack

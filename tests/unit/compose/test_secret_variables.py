@@ -1,7 +1,5 @@
 """Secrets as variables and the journald driver, in stack files, flags and Docker's format."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch import edit_stack

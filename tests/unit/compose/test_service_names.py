@@ -1,7 +1,5 @@
 """A service's name may have dots unless it reads as a task's. Stack files and the managers agree on that."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

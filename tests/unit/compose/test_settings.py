@@ -1,7 +1,5 @@
 """Every row of the table of settings works as a key, a label and a flag."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The attribute table and the documentation generated from it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Table-driven tests for units, short syntaxes and env files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """``x-orch.backup`` on volumes."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.stacks.changes import field_changes

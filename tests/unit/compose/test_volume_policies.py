@@ -1,7 +1,5 @@
 """``x-orch.snapshots`` and ``x-orch.standby`` on volumes."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.stacks.changes import field_changes

@@ -1,7 +1,5 @@
 """Volume drivers, bound directories and subpaths."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME

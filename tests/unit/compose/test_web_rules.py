@@ -1,7 +1,5 @@
 """A route's redirects, headers, compress and rate_limit mean the same everywhere, and a bad entry has its line."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Inspect repeats what a container was created with, and its output creates an equal container."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Service specs survive the trip through Docker's form."""
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The conversion of Docker's request to create a container."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_docker.documents import Document, InvalidDocumentError

@@ -1,7 +1,5 @@
 """The Docker API says "no such container" and "retry" only if that is true."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The packet server of the supervisor and the network process."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

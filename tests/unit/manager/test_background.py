@@ -1,7 +1,5 @@
 """The loop and the policy on errors that the leader's background services share."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Backups round-trip, damage is detected, and a restore yields a single manager."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

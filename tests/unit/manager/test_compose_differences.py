@@ -1,7 +1,5 @@
 """A plan names a difference from Docker Compose only for the services that have it."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.stacks.compose_differences import note_cluster_differences

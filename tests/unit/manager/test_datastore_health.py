@@ -1,7 +1,5 @@
 """What `cluster info`, `orch doctor` and the metrics say about etcd, and to whom."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import replace

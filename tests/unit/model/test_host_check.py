@@ -1,7 +1,5 @@
 """The check of a host that the installer, `orch node add`, `init`, `join` and `orch status` share."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path

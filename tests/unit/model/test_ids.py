@@ -1,7 +1,5 @@
 """The IDs that a node derives for its replacement tasks, and the leader's check of them."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

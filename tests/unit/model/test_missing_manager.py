@@ -1,7 +1,5 @@
 """The advice for a command that needs a manager, on a node that has none."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_model.nodes import missing_manager_reason

@@ -1,7 +1,5 @@
 """Every field of every request has a limit, which is checked before other code sees the request."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

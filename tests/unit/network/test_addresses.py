@@ -1,7 +1,5 @@
 """Merging subnets changes the number of routes, but never which addresses they cover."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network, collapse_addresses
 
 from hypothesis import given

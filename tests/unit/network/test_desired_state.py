@@ -1,7 +1,5 @@
 """Validation, encoding and storage of the desired state."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

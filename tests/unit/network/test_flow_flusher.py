@@ -1,7 +1,5 @@
 """Scheduling of conntrack flushes for removed backends."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

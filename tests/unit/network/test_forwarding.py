@@ -1,7 +1,5 @@
 """How an operator says that a host is a router."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The netlink codecs, checked against golden bytes and pyroute2."""
 
-from __future__ import annotations
-
 import struct
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The node daemon uses netlink in several threads at once."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

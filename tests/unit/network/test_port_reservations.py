@@ -1,7 +1,5 @@
 """Port reservations and their conflicts with host programs, on loopback."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import subprocess

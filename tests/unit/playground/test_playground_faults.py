@@ -1,7 +1,5 @@
 """Parsing, behaviour and persistence of partitions and delays."""
 
-from __future__ import annotations
-
 import random
 import signal
 from ipaddress import IPv4Network

@@ -1,7 +1,5 @@
 """A playground's names, paths and addresses, and the parsing of kernel tables."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 from pathlib import Path
 

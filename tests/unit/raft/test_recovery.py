@@ -1,7 +1,5 @@
 """Tests for `force_new_cluster`, which recovers from a permanent loss of quorum."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

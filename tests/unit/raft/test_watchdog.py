@@ -1,7 +1,5 @@
 """Tests for the watchdog that transfers leadership after repeated event loop stalls."""
 
-from __future__ import annotations
-
 from orch_raft.limits import RaftOptions
 from orch_raft.watchdog import Load, LoopWatchdog
 

@@ -1,7 +1,5 @@
 """Cancelled calls must not leak. This fails if grpcio changes how it runs operations."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Audit records name the action and the object as people do."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Authorization over real mutual TLS connections."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

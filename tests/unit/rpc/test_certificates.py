@@ -1,7 +1,5 @@
 """Certificates, join tokens and stored identities."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

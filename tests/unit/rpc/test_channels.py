@@ -1,7 +1,5 @@
 """Caching and reconnection of channels to managers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

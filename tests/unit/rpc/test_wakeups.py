@@ -1,7 +1,5 @@
 """gRPC's wake-up bytes must not pile up. This fails if grpcio changes how it wakes the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

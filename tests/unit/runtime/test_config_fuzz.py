@@ -1,7 +1,5 @@
 """Fuzzes the compiler of plans, which must accept a config or name the invalid field."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The semantics of device rules and of the BPF program compiled from them."""
 
-from __future__ import annotations
-
 import struct
 
 from hypothesis import given

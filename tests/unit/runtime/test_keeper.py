@@ -1,7 +1,5 @@
 """Keeper edge cases: a managed process's last messages and back-off, and exits on a full disk."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

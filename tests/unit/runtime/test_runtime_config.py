@@ -1,7 +1,5 @@
 """Compilation of a container's settings into plans, including error messages."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

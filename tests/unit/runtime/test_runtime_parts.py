@@ -1,7 +1,5 @@
 """Parts of the runtime that need no kernel: log lines, cgroup v2 files, journal, errors."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

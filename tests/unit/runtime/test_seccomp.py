@@ -1,7 +1,5 @@
 """Seccomp profiles and the default filter."""
 
-from __future__ import annotations
-
 import errno
 import struct
 from typing import Any

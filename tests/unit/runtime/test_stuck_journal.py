@@ -1,7 +1,5 @@
 """The runtime's own log goes to journald, and tasks depend on the processes that write it."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

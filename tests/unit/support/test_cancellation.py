@@ -1,7 +1,5 @@
 """A cancelled task ends, at whichever iteration of the event loop something fails beside it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

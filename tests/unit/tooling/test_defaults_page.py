@@ -1,7 +1,5 @@
 """The generated page of defaults matches the table."""
 
-from __future__ import annotations
-
 import pytest
 from tools.defaults_page import format_value, page
 

@@ -1,7 +1,5 @@
 """Tests for the linearizability checker."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

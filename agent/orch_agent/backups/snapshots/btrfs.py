@@ -1,7 +1,5 @@
 """Snapshots of subvolumes. Their tasks are frozen only while the kernel takes them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

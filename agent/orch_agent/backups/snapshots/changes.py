@@ -5,8 +5,6 @@ directories that have swapped names. So whatever may have changed is removed fro
 Memory grows only with the number of directories.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Freezes the tasks that mount a group of volumes. The supervisor thaws them in time, whatever happens to the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

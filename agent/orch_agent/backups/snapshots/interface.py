@@ -1,7 +1,5 @@
 """What a backup needs from any way of taking snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass

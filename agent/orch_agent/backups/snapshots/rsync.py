@@ -1,7 +1,5 @@
 """Snapshots of plain directories: copies them while their tasks run, and repeats the changes while those are frozen."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -6,8 +6,6 @@ programs, the volumes and their copies. The volumes are read-only, and neither l
 It sends `Copied` after the live passes, and again after the last pass. Each time it then waits for `Proceed`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

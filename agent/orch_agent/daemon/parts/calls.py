@@ -1,7 +1,5 @@
 """Creates the handlers for the calls and streams that reach the node from the leader or a local client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Creates the components that add images to the node's image store and remove unused ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

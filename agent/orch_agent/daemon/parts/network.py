@@ -1,7 +1,5 @@
 """Creates the agent's networking components, which configure and monitor the node's network process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

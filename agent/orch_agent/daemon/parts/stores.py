@@ -1,7 +1,5 @@
 """Opens the agent's on-disk stores, such as those for images, volumes and logs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from orch_agent.daemon.options import DaemonOptions

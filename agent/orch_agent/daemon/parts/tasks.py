@@ -1,7 +1,5 @@
 """Creates the components that prepare tasks and keep their state."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from orch_agent.assignments import AssignedObjects

@@ -1,7 +1,5 @@
 """Defines the default AppArmor profile and selects the profile for each task."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

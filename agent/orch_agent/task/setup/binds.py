@@ -5,8 +5,6 @@ checked path contains no symlinks, and every later use opens it with ``RESOLVE_N
 in afterwards makes the task fail.
 """
 
-from __future__ import annotations
-
 import os
 import site
 import sys

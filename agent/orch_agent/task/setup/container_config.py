@@ -1,7 +1,5 @@
 """Converts a task's spec into a configuration for the runtime."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import resource

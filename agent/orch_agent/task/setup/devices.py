@@ -1,7 +1,5 @@
 """Adds a task's CDI (Container Device Interface) devices, such as GPUs, to its container's configuration."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 from typing import Any
 

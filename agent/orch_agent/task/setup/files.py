@@ -3,8 +3,6 @@
 They are stored in the task's directory below the run directory, which is a tmpfs, so secrets never reach a disk.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

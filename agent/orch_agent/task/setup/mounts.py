@@ -1,7 +1,5 @@
 """Builds a task's mounts: volumes, bind mounts, tmpfs, images and the volumes that its image declares."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress

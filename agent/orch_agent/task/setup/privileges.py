@@ -1,7 +1,5 @@
 """Checks a task's privileges against the node's policy and applies them to its configuration."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 As in Docker, a service's entrypoint discards the image's CMD, and the service's variables override the image's.
 """
 
-from __future__ import annotations
-
 from orch_images.model import ImageConfig
 from orch_model.generic_resources import values_by_kind
 from orch_model.templates.placeholders import NodeFacts, expand, task_hostname

@@ -1,7 +1,5 @@
 """Prepares a sidecar to join the network namespace of its target, a task of its pod that is already running."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

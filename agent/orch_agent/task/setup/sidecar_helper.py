@@ -1,7 +1,5 @@
 """A helper process that copies the name resolution of a sidecar's target, and makes its tunnels persistent."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Renders the contents of a task's secret and config files, expanding templates where enabled."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """Decides whether a task gets a user namespace, and adds it to the task's configuration."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence

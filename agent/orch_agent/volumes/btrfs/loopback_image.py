@@ -3,8 +3,6 @@
 The file is never sparse, because btrfs stays broken if it cannot write a block when the host's disk is full.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

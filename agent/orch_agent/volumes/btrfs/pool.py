@@ -10,8 +10,6 @@ directory is itself on btrfs. The pool contains:
 - ``probe``: a small file that orchd rewrites to test the disk
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -5,8 +5,6 @@ those subvolumes by their paths. So the helper gives it a private root that cont
 staging directory and the parent snapshot.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Checks whether a host meets the requirements for a btrfs pool, without loading a module or running a command."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """A helper process that runs ``btrfs send``, and compresses its stream."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

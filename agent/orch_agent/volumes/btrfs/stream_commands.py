@@ -1,7 +1,5 @@
 """Splits a ``btrfs send`` stream into its commands, and works around faults with default ACLs and setuid bits."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

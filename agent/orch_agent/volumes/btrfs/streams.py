@@ -1,7 +1,5 @@
 """Sends and receives the snapshots of the node's pool as zstd-compressed ``btrfs send`` streams."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

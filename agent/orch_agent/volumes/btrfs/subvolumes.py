@@ -4,8 +4,6 @@ Using ioctls means that no btrfs command has to be started while tasks are froze
 and raise OSError on failure.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """``orch cluster init``: creates a cluster on this host, or of bare hosts through ssh."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -3,8 +3,6 @@
 ``orch node set-address`` is here too, because it changes the addresses that ``init`` and ``join`` have chosen.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """``orch cluster migrate``: moves the cluster state between the embedded datastore and etcd."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

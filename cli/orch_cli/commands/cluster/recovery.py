@@ -1,7 +1,5 @@
 """Commands for disaster recovery: ``orch cluster unlock|recover|restore`` and ``orch backup save``."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import os

@@ -3,8 +3,6 @@
 Each step is checked against the restored cluster, so the list has only what applies. A step ends with its command.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 

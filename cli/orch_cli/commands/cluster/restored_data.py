@@ -3,8 +3,6 @@
 It is idempotent, because it acts only on what the cluster still lacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

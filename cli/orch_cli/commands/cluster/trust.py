@@ -1,7 +1,5 @@
 """``orch cluster token|ca``: shows and rotates the join tokens and the cluster's root CA."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

@@ -3,8 +3,6 @@
 In a cluster with autolock, a manager needs this key after a restart to decrypt its state.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``orch cluster update``: changes cluster-wide settings."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Coroutine
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``orch completion names``, which the completion scripts run to list the names of objects."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

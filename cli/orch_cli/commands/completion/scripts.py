@@ -5,8 +5,6 @@ Python. The shell files beside this module add the lookup of object names, and t
 support.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from importlib import resources

@@ -1,7 +1,5 @@
 """``orch image build`` and ``orch build``: builds an image from a Dockerfile."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

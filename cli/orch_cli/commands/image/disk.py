@@ -1,7 +1,5 @@
 """``orch system df|prune``, ``orch image prune`` and ``orch builder prune``: shows and frees disk space on nodes."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from functools import partial

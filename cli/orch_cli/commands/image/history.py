@@ -1,7 +1,5 @@
 """``orch image history``: shows the instruction that created each layer."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """``orch image ls|rm|tag``: manages the images stored on nodes."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``orch image pull|push|save|load|import``: moves images to and from nodes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

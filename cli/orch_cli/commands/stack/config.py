@@ -1,7 +1,5 @@
 """``orch stack config``: validates stack files, and prints them merged or as Kubernetes manifests."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

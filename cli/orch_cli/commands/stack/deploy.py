@@ -1,7 +1,5 @@
 """``orch deploy``, ``orch stack rollback`` and ``orch plan``: applies or previews a stack's release."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """``orch stack``: lists, stops and starts stacks."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch stack history|diff``: lists the releases of a stack, and compares two of them."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``orch stack rm`` and ``orch down``: remove stacks, and on request their volumes."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch attach``: connects to the standard streams of a task's main process."""
 
-from __future__ import annotations
-
 import argparse
 from contextlib import nullcontext
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch network connect|disconnect``: adds a container or service to a network, or removes it."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``orch cp``: copies files between the client and a running task or a standalone container on any node."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """``orch exec``: runs a command in a running task."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

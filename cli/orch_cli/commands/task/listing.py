@@ -1,7 +1,5 @@
 """``orch ps`` (``orch task ls``): lists the tasks of the whole cluster."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from contextlib import suppress

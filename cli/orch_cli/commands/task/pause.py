@@ -1,7 +1,5 @@
 """``orch pause``, ``unpause``, ``kill`` and ``top``: freezes, resumes, signals and lists the processes of a task."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """``orch port-forward``: forwards TCP ports on this machine to the ports of a task."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

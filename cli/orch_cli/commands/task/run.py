@@ -1,7 +1,5 @@
 """``orch run|start|stop|restart|rename|rm``: manages standalone containers, which belong to no service."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Awaitable, Callable

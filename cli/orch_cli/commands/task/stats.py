@@ -1,7 +1,5 @@
 """``orch stats``: shows the resource usage of tasks."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterable, Mapping

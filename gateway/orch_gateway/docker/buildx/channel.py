@@ -7,8 +7,6 @@ module uses h2 instead of grpcio for speed, because a build context takes severa
 Source: gRPC over HTTP2 (PROTOCOL-HTTP2.md in gRPC's repository).
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Sequence

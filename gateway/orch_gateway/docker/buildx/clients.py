@@ -3,8 +3,6 @@
 A *session* is a connection on which buildx serves files, secrets and credentials to the gateway.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Implements the gRPC methods of BuildKit's Control and LLBBridge services that buildx calls."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ buildx opens the job (``Control.Solve``), follows its progress (``Status``), ask
 (``LLBBridge.Solve``), and finally reports the outcome (``Return``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Limits the calls, builds and waiting time that one buildx client can cost the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager

@@ -3,8 +3,6 @@
 An option that cannot be translated is refused with an error that names it.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Mapping

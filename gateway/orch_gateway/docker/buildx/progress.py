@@ -1,7 +1,5 @@
 """Turns the events of a build into BuildKit's progress updates, in which each step is a *vertex*."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Hashable

@@ -4,8 +4,6 @@ Every role may open them, and each gRPC call checks the role instead. If ``/grpc
 and start BuildKit in a container.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

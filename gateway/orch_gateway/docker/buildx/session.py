@@ -1,7 +1,5 @@
 """Calls the gRPC services that buildx offers during a build, for files, secrets, logins and SSH agents."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The `BuildSource` that fetches a build's inputs from buildx. It never reads the gateway's own files."""
 
-from __future__ import annotations
-
 import posixpath
 import stat
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Receives a directory from buildx: first the list of its entries, then the files that the builder asks for."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence

@@ -3,8 +3,6 @@
 grpcio cannot take over an existing connection, so the bytes are proxied to a server on a private Unix socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress

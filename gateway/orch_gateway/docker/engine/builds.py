@@ -3,8 +3,6 @@
 buildx does not use this endpoint. See the `buildx` package.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import deque

@@ -1,7 +1,5 @@
 """``/system/df``: the disk space that this node's objects use."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -3,8 +3,6 @@
 This module also checks registry logins, and looks up images in their registries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Coroutine

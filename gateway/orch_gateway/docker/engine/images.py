@@ -1,7 +1,5 @@
 """Lists, inspects, tags and removes this node's images."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Final

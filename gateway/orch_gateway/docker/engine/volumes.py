@@ -1,7 +1,5 @@
 """The ``/volumes`` endpoints, which list, inspect, create, remove and prune this node's volumes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """The ``/swarm`` endpoints: the cluster's settings and this node's membership."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from aiohttp import web

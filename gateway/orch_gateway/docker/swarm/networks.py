@@ -1,7 +1,5 @@
 """The Docker API's ``/networks`` endpoints, which list, inspect, create, remove and prune networks."""
 
-from __future__ import annotations
-
 from ipaddress import ip_interface
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The Docker API's ``/nodes`` endpoints, which list, inspect, update and remove the cluster's nodes."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The ``/secrets`` and ``/configs`` endpoints, which differ only in that a secret's data is never returned."""
 
-from __future__ import annotations
-
 import base64
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The Docker API's ``/services`` endpoints, which list, inspect, create, update and remove services."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from typing import Final

@@ -6,8 +6,6 @@ then lists the networks under altered names. The client asks to create each one,
 with the existing network and answers with that network's ID. See decision 53.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 from typing import Final

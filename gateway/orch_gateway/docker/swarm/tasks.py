@@ -1,7 +1,5 @@
 """The Docker API's ``/tasks`` endpoints, which list and inspect the tasks of services."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

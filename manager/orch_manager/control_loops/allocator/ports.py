@@ -1,7 +1,5 @@
 """Allocates published ports. An ingress port belongs to a single service across the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 
 from orch_model.enums import protocol_name

@@ -1,8 +1,6 @@
 """Marks tasks ORPHANED once their node has been down for a day, which releases their resources."""
 # ruff: noqa: ARG002 - every loop has the same methods
 
-from __future__ import annotations
-
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject, copy_of

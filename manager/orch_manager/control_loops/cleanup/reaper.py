@@ -3,8 +3,6 @@
 See SwarmKit: manager/orchestrator/taskreaper/task_reaper.go.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

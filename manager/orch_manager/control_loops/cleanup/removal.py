@@ -1,7 +1,5 @@
 """Deletes objects in dependency order: services after their tasks, then a stack's other objects, then the stack."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache, partial
 from itertools import filterfalse

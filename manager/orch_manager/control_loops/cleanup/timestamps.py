@@ -7,8 +7,6 @@
 Certificate lifetimes are absolute and never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import reduce
 from operator import attrgetter

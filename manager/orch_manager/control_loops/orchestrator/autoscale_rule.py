@@ -1,7 +1,5 @@
 """Decides how many replicas an autoscaled service needs. See docs/decisions/0088-autoscaling.md."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from statistics import fmean

@@ -3,8 +3,6 @@
 The orchestrator then creates or removes the tasks.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The input and the output of the orchestrator's decisions about one service."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

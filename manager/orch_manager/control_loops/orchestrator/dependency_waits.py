@@ -4,8 +4,6 @@ The rules are in `releases.dependencies`, `releases.migrations` and `data_safety
 tasks, so its readiness is cached, and only the slots that change are read again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -15,8 +15,6 @@ for the slot. The slot keeps its `_Group` until one of its tasks or its node cha
 A job's sample contains only one of the slots at rest: a slot that has failed, which the rollout status needs.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The change may have removed the cause of the earlier failures, so their backoff must not decide the evaluation.
 """
 
-from __future__ import annotations
-
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, EndPortWait, ServiceContext
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, is_scheduled, slot_of

@@ -5,8 +5,6 @@ is told to stop, it may serve a little longer for the sake of a polling proxy, s
 yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeGuard

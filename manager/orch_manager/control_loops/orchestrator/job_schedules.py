@@ -5,8 +5,6 @@ A run and the due time that triggered it are recorded in the same service object
 no task.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from typing import Final
 

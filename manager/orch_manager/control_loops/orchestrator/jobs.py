@@ -12,8 +12,6 @@ Unlike in Swarm, a deploy or a rollback first lets the running tasks finish (`re
 A job with a schedule has tasks only during the runs that `job_schedules.py` starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import filterfalse, islice

@@ -11,8 +11,6 @@ it can neither choose its node nor outlive that task, and it follows the target 
   needs another node, requests a new pod. The main service's task is then replaced as in a drain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A move starts a replacement on the new node, and stops the old task once the rep
 old task is allowed to stay where it is, so any obstacle abandons the move.
 """
 
-from __future__ import annotations
-
 from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetMove
 from orch_manager.releases.revision_choice import serving_service

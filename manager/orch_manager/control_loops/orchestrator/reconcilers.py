@@ -3,8 +3,6 @@
 Each reconciler calls the pure decision functions for its kind in order, and applies their actions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final

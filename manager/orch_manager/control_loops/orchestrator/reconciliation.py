@@ -1,7 +1,5 @@
 """The state of one service's reconciliation within an orchestrator step: its writes, timer and leftover actions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

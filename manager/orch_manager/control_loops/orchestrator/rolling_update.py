@@ -12,8 +12,6 @@ This follows Swarm (SwarmKit: manager/orchestrator/update/updater.go) and adds a
 that is not running has failed. `slot_table` explains the terms.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A lack of reports does not count as idleness: every ingress node that is up must
 change by a user wakes the service in the transaction of that change (`releases/changes.py`).
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

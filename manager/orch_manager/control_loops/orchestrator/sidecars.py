@@ -1,7 +1,5 @@
 """Keeps sidecars in step with their target services, and does the store access for the decisions in `pods`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

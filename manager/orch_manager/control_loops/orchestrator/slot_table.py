@@ -11,8 +11,6 @@ While a rollout is paused or in its canary phase, the slots are divided between 
 revision, and a task is outdated only if it differs from the revision of its own slot.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

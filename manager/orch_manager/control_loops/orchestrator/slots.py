@@ -17,8 +17,6 @@ The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /
   are recreated when it qualifies again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

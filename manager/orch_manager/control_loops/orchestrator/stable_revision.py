@@ -5,8 +5,6 @@ revision, they run in additional slots. And a global service keeps running on th
 may use, until the new revision works on another node.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext

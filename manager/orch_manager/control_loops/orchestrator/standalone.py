@@ -1,7 +1,5 @@
 """Reconciles the tasks of a standalone container. Each run of the container is one task in slot 1."""
 
-from __future__ import annotations
-
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.control_loops.orchestrator.slots import start_ready_tasks

@@ -1,7 +1,5 @@
 """Shuts down the tasks of a service that was stopped with `orch stack stop`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired

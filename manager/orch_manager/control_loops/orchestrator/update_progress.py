@@ -4,8 +4,6 @@ The measurement uses only the tasks and the update status. `rolling_update` acts
 explains the terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import filterfalse

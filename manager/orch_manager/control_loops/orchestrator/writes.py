@@ -1,7 +1,5 @@
 """Writes the orchestrator's decisions to the store."""
 
-from __future__ import annotations
-
 from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator.decisions import (
     Action,

@@ -3,8 +3,6 @@
 The calls run in the background, because a control loop cannot wait for a node's response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Diagnoses a failing route: decides which of its tasks to probe and when, and what the results prove. No I/O."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Collection, Iterable, Sequence

@@ -3,8 +3,6 @@
 `rule` decides when a route is failing. The loop sleeps while no route has errors.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Decides when errors mark a route as failing, and when the route has recovered. No I/O."""
 
-from __future__ import annotations
-
 import math
 from copy import copy
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 This is checked when a node is drained or removed, and when a volume is transferred to another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from orch_manager.scheduling.data_safety.survey import Survey, may_run, needs_its_data, serving_revisions

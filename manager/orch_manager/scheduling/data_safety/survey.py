@@ -4,8 +4,6 @@ The survey applies the scheduler's own rules. A replica counts even if it has no
 wake up, a scheduled job may come due, and an autoscaler may add replicas.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

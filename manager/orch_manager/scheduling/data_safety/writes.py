@@ -3,8 +3,6 @@
 The results are the warnings that a write returns, and the wait that blocks a rollout until a volume has been moved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from orch_manager.scheduling.data_safety.survey import (

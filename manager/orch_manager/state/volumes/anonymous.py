@@ -6,8 +6,6 @@ removed service also names its stack in `left_by`, and no service owns it until 
 Giving the volume up leaves an unused copy, which `orch volume prune` and `orch stack rm --volumes` delete.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Looks up the backup settings and volumes' backup policies, and the volumes that a Volume object stands for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.state.owners import owner_by_name

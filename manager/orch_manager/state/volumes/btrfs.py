@@ -1,7 +1,5 @@
 """Finds the volume copies that are or should be btrfs subvolumes, and those among them that need attention."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from orch_manager.state.task_states import node_is_up

@@ -11,8 +11,6 @@ task starts with it or a user names the node.
 `copy_changes` changes the records. docs/reference/volumes.md has the rules.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

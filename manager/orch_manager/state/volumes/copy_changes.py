@@ -3,8 +3,6 @@
 The functions take a transaction, so a copy changes in the same write as the event that causes the change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.state import task_states

@@ -5,8 +5,6 @@ privilege that bypasses the fence, and if it shares no mount with a pod that is 
 through any shared mount, even if one side mounts it read-only. See decision 120.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

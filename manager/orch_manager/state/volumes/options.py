@@ -1,7 +1,5 @@
 """Handles volume driver options: passes them on to mounts of external volumes, and redacts passwords."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Collection, Iterator, MutableMapping

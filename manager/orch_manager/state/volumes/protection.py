@@ -1,7 +1,5 @@
 """Looks up a volume's data protection: its backup, standby and failover policies. See decision 108."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.state.owners import owner_by_name

@@ -4,8 +4,6 @@ The stack's releases record this while the stack exists. After its removal, the 
 `VolumeCopy.left_by`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from orch_manager.store.schema import copy_of

@@ -1,7 +1,5 @@
 """Finds the local base images that must be backed up, so that a restored cluster can rebuild its images."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Does the work of `orch backup run` and `orch backup check`, which continue after an item has failed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

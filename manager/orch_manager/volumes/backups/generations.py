@@ -4,8 +4,6 @@
 again finds a newer generation than its own at the target. A rehearsal never resumes backups, and displaces nobody.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the volumes that are backed up at one moment, and the node that has them."""
 
-from __future__ import annotations
-
 from orch_manager.state.volumes.backups import policy_of
 from orch_manager.state.volumes.copies import (
     CURRENT,

@@ -3,8 +3,6 @@
 Schedules, the status and metrics use these records, so that they need not contact the backup target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from orch_manager.errors import translate_errors

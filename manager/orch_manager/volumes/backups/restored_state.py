@@ -4,8 +4,6 @@ Volumes that were on removed nodes are recorded as lost, so their tasks wait for
 empty volume (decision 100).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from orch_manager.ca.roots import expiry_ms

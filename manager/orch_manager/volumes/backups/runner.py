@@ -1,7 +1,5 @@
 """The leader's background service that starts backups when they are due."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from functools import partial

@@ -4,8 +4,6 @@ Old backups are forgotten only after the new one has been recorded. A deposed le
 never deletes a backup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Decides when a repository's next backup is due, and how many backups to keep. No function changes its arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from typing import Final

@@ -1,7 +1,5 @@
 """Runs the steps of backups on nodes, one relayed call each."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.relay.broker import RelayBroker

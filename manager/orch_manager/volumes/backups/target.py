@@ -4,8 +4,6 @@ A cluster that was restored, or that is given a target with another cluster's ba
 nothing to the target until an administrator resumes backups, because the other cluster may still be running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac

@@ -1,7 +1,5 @@
 """Selects the backups that the current caller may see."""
 
-from __future__ import annotations
-
 from orch_manager.authorization.ownership import is_name_visible
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.volumes.backups import records

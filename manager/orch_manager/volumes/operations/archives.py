@@ -1,7 +1,5 @@
 """Exports a volume to the client as a tar archive, and imports one from it. Both end if the client disconnects."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import Any

@@ -5,8 +5,6 @@ tasks still run. Once it has stopped the tasks, it marks the copy, so that no le
 must then retry it manually, by moving the volume to its own node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace

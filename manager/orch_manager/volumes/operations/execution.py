@@ -4,8 +4,6 @@ A node or the leader can fail at any point, and the volume must then still have 
 directory first, and one write to the store switches to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing

@@ -4,8 +4,6 @@ If the volumes' node still has their data, that is a move, which loses nothing. 
 promoted, and the writes since that snapshot are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ lock on each copy, which the scheduler reads. The same write stops each task and
 for the lock to end. So no restart policy or service revision is involved, and the tasks start again whatever happens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from orch_manager.clock import IdSource

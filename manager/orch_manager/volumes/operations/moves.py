@@ -1,7 +1,5 @@
 """Moves volumes, and the tasks that mount them, to another node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -3,8 +3,6 @@
 Whatever can be checked while the volume's tasks still run is checked here, before they are stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

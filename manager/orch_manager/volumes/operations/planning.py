@@ -1,7 +1,5 @@
 """The `Plan` of an operation, and the checks of a plan that need only the store."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Final

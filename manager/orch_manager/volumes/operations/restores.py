@@ -1,7 +1,5 @@
 """Restores volumes from the backup target. The data that a restore replaces is kept under another name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace

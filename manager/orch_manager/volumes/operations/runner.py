@@ -4,8 +4,6 @@ An operation belongs to the runner and not to the client that has asked for it, 
 It ends with this manager's leadership, and the next leader records it as failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

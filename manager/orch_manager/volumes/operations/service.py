@@ -1,7 +1,5 @@
 """Turns clients' requests for volume transfers into plans and operations."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing

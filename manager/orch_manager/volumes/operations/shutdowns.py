@@ -1,7 +1,5 @@
 """Brings standbys up to date for a node that has stopped its tasks, and is about to shut down."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The leader service that deletes the snapshots that are no longer needed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 from functools import partial

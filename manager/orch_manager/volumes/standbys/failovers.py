@@ -1,7 +1,5 @@
 """The leader service that switches a volume to its standby when its lease has ended. See decision 108."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds the volumes that share one standby, and stores the result of sending their snapshot."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from orch_manager.state.volumes.copies import copy_on, lost_copies, node_name, usable_copies

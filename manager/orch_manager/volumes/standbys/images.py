@@ -3,8 +3,6 @@
 The node's garbage collection keeps them, like all images of services and their rollbacks (`relay/images_in_use.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

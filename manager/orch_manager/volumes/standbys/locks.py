@@ -1,7 +1,5 @@
 """Keeps the leader's scheduled work on a volume's snapshots out of the way of moves and failovers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The leader service that sends each group's snapshots to its standby node, as often as `standby` asks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection

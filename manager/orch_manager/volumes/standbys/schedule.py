@@ -1,7 +1,5 @@
 """Decides when a copy's next snapshot is due, and which node gets it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Sends a snapshot from one node to another, and lists and deletes snapshots: the leader's side of `SnapshotCall`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Names snapshots, and decides which of them may be deleted."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Removes the stale copy after a volume with a standby has moved, because it would occupy disk space for ever."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The audit log and quotas through the command line."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

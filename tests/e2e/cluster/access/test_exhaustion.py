@@ -5,8 +5,6 @@ once. If its answer is large, slow or endless, it is then made many times at onc
 never finish their uploads. `pytest -s` shows by how much each such flood has made the processes grow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A team's helpers count against its quota, and the cluster's work continues when that quota is full."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

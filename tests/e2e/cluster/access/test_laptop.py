@@ -1,7 +1,5 @@
 """A user works with a real cluster from macOS and Windows, as far as tests/support/laptop.py imitates them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

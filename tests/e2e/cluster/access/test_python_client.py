@@ -1,7 +1,5 @@
 """The examples in docs/reference/python-client.md work as written."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """All memory that a team fills on a node counts against its quota."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

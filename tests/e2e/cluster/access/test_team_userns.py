@@ -1,7 +1,5 @@
 """The tasks of a new team run in a user namespace, or say why they do not. Their files keep their owners."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Removing a user ends everything that the user has open, through any manager and either command line."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import ExitStack

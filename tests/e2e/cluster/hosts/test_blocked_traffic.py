@@ -3,8 +3,6 @@
 The tests run the check through `orch doctor network`, which answers at once. `orch status` shows the same findings.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

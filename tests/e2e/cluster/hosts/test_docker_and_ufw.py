@@ -1,7 +1,5 @@
 """orch on hosts with the real dockerd and ufw, set up by running only the commands that orch prints."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Joining, a deploy and `orch status` name the traffic that a firewall blocks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`orch node firewall` with real firewalls: what it opens, for whom, and for how long."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

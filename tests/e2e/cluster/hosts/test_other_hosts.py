@@ -1,7 +1,5 @@
 """orch behind firewalld and plain rules, and without IPv4, set up by running only the commands that orch prints."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A team's images and builds stay away from other stacks, and builds stay away from the node."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

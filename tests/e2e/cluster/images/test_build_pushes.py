@@ -1,7 +1,5 @@
 """Builds that push images and shared caches to a registry that requires a login."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

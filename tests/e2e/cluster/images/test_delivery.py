@@ -1,7 +1,5 @@
 """Nodes with separate image stores fetch images from each other, without a registry."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

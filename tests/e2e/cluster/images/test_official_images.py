@@ -3,8 +3,6 @@
 The images are assembled from Debian's and conda-forge's packages; see the directory `official_images`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Deploys pull images from a real registry on the node's loopback interface."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

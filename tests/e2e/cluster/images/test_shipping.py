@@ -1,7 +1,5 @@
 """Files and read-only directories beside a stack file reach every node, as part of a release, and stay private."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from functools import partial

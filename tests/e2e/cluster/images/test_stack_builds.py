@@ -1,7 +1,5 @@
 """Every deploy builds, and an unchanged build restarts nothing."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from functools import partial

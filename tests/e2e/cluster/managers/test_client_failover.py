@@ -1,7 +1,5 @@
 """Commands that wait or follow survive the loss of their manager, or say that they have lost it."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

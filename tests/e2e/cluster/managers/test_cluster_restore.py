@@ -1,7 +1,5 @@
 """``orch cluster restore --from`` beside surviving nodes. The guide's test covers the loss of all hosts."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Fixed seeds make the faults and requests reproducible, but not their timing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

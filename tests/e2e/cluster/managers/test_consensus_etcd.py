@@ -3,8 +3,6 @@
 test_consensus.py has the faults of the managers themselves. ``ORCH_TEST_DATASTORE=etcd`` runs it on etcd.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Unlocking and restoring a cluster through the command line."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

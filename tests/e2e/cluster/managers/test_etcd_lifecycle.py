@@ -1,7 +1,5 @@
 """The commands that create, change, lock, restore and end a cluster on etcd, and the errors that they give."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import io

@@ -1,7 +1,5 @@
 """A volume that was lost with its node comes back from its standby."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 tests/integration/manager/test_migration.py interrupts each of its steps.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

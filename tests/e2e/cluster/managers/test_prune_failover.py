@@ -1,7 +1,5 @@
 """Prunes and other calls to nodes succeed while the leader changes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`orch cluster init` on a node whose manager hangs while it starts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`orch node upgrade` takes a cluster of the previous orch release to this tree, although each stage is interrupted."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A node without a manager keeps its tasks running, replaces those that exit, and reports back later."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Names and networks across nodes, while tasks start and stacks come and go."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

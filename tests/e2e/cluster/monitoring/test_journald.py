@@ -1,7 +1,5 @@
 """The journald log driver, against the real journald."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Logs outlive their tasks on real nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground, wait_for

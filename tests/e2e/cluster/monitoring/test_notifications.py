@@ -1,7 +1,5 @@
 """Notifications reach a real webhook and a real mail server."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every outage is named with its cause and announced once, and a healthy cluster wakes nobody."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

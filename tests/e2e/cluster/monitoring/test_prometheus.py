@@ -1,7 +1,5 @@
 """A real Prometheus scrapes a node and its manager, with the configuration and the rules that are shipped."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Ingress nodes keep the requests of a service, wherever and whether its tasks run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

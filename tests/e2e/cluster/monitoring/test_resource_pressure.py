@@ -1,7 +1,5 @@
 """A node that is nearly out of space or memory says so, with the largest consumers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`orch status` alone tells why a service has two of three replicas, and the commands that it names work."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Services with dots in their names work like any other, and capture no lookups on a shared network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

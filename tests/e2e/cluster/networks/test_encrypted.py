@@ -1,7 +1,5 @@
 """Encrypted overlay networks. `tests/e2e/guest` runs this module on a kernel with WireGuard."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Dual-stack networks on three nodes work the same over IPv6 as over IPv4."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

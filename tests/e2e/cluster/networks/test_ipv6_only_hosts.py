@@ -1,7 +1,5 @@
 """A cluster with default settings on hosts that have no IPv4 connectivity."""
 
-from __future__ import annotations
-
 import os
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """Two identical stacks on three nodes are fully connected internally and isolated from each other."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Requests go from outside to each node's published port, and from a task to the v
 persistent connections and UDP.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

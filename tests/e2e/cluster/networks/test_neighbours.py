@@ -1,7 +1,5 @@
 """What a real node shows to other hosts, and to tasks on its own network."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

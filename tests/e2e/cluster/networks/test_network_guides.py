@@ -1,7 +1,5 @@
 """The guides for a floating IP and for nodes behind NAT, with the files and commands that they show."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A three-node network stays consistent when tasks are replaced repeatedly or kernel entries are deleted."""
 
-from __future__ import annotations
-
 import random
 import re
 import subprocess

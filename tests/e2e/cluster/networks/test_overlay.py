@@ -1,7 +1,5 @@
 """Networks over three nodes: names, virtual addresses, published ports, and their repair."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Published ports, as seen from outside the cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Services reach each other and themselves by name before they are healthy, as they do under Docker Compose."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground

@@ -1,7 +1,5 @@
 """HTTP and TCP health checks and `orch port-forward`, which both connect to a task from inside its network."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Services without networks, and published ports on internal networks."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Nodes whose host gets another address."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from ipaddress import IPv4Address

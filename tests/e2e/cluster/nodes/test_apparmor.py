@@ -1,7 +1,5 @@
 """The AppArmor profiles of tasks. `tests/e2e/guest` runs this module on a kernel that enforces them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

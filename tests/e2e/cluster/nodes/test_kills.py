@@ -4,8 +4,6 @@ After each round, the stack must converge with one task per slot. No acknowledge
 lost, and no kernel object may leak.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """`orch node add` with a host that lies. A script stands in for ssh and for that host."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

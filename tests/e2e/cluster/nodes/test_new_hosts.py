@@ -1,7 +1,5 @@
 """Two rented servers become a cluster: every refusal of `init` and `join` changes nothing, and its advice works."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A worker that is cut off from the managers or loses power, on the real kernel."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Playground nodes can be partitioned, delayed, frozen, power-cycled and removed without leaks."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """A playground runs a cluster on etcd, and treats the members of etcd like nodes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

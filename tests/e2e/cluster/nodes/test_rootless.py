@@ -1,7 +1,5 @@
 """An unprivileged user runs a single-node cluster."""
 
-from __future__ import annotations
-
 import http.client
 import shutil
 import signal

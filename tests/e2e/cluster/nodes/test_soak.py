@@ -5,8 +5,6 @@ A warm-up is followed by three equal phases. A leak grows in each of them, where
 With a count of a few hundred, caches are still filling in the last phase, and the test can fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

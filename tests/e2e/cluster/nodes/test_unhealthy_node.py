@@ -1,7 +1,5 @@
 """A node that cannot start tasks reports the reason, receives no new tasks and recovers automatically."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """A whole node runs from an installation by `pip install --user`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

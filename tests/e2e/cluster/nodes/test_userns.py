@@ -1,7 +1,5 @@
 """Tasks with a user namespace are unprivileged on the node, and work like any other task."""
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A protected host is closed at every moment of its life. test_upgrade.py adds a node of the last release."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

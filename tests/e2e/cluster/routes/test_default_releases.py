@@ -4,8 +4,6 @@ The server needs 4 s to start. Clients post to the routes on all nodes, and neve
 `-s` shows the counts.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

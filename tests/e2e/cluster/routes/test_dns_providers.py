@@ -1,7 +1,5 @@
 """The steps of a DNS challenge with PowerDNS and its web API. The host's own resolver does not see these zones."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

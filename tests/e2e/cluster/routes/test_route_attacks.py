@@ -1,7 +1,5 @@
 """A member of a team attacks another stack's routes, on three nodes with the real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Routes behind a TCP balancer and a tunnel."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Changes that could cost requests: updates with open WebSockets, other ports, moved routes, and a reboot."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor

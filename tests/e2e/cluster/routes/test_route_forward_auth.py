@@ -1,7 +1,5 @@
 """A browser signs in to a protected host through the real oauth2-proxy."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64encode
 

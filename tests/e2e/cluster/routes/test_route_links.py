@@ -1,7 +1,5 @@
 """The way from the proxy to a task: slow and dead links, and servers that listen only at their host name."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from typing import Any

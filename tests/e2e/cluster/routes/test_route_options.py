@@ -1,7 +1,5 @@
 """The options of a route take effect on every node, from a stack file, a flag and a label of Docker's client."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The way from the proxy to a task, on three nodes: networks, ingress nodes and the stop delay."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any

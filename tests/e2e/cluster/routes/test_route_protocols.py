@@ -1,7 +1,5 @@
 """gRPC and Socket.IO through routes, with their real servers and clients."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

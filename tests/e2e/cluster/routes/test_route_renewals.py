@@ -1,7 +1,5 @@
 """Certificates are renewed under load while leaders fail. `-s` shows what the test counted."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

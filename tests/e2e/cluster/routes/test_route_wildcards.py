@@ -1,7 +1,5 @@
 """Certificates through DNS-01 and with an external account, from pebble and BIND."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

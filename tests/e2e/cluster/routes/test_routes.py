@@ -1,7 +1,5 @@
 """Routes on three nodes, with the real HAProxy and a real ACME server. `-s` shows what the tests counted."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

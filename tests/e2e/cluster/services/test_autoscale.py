@@ -1,7 +1,5 @@
 """Autoscaling on three nodes, with real requests and real CPU usage."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 import pytest

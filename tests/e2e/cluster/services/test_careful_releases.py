@@ -3,8 +3,6 @@
 Clients post to the route and to the published port on both nodes, and never repeat a request. `-s` shows the counts.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """End-to-end tests of the commands that act on one running task."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The short commands for daily work, and the commands that create and update things."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

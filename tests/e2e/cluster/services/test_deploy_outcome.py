@@ -1,7 +1,5 @@
 """The exit status of a deploy tells whether its programs work."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 

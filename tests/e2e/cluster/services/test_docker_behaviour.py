@@ -1,7 +1,5 @@
 """Output, out-of-memory kills, health checks and files behave as they do under Docker."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

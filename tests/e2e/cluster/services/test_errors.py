@@ -1,7 +1,5 @@
 """A user error produces one clear message and a non-zero exit status, and changes nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """A global service runs on exactly the eligible nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground, task_processes, wait_for

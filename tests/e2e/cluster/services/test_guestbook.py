@@ -1,7 +1,5 @@
 """The guestbook: a web application and Redis, with the data in a volume."""
 
-from __future__ import annotations
-
 import urllib.parse
 import urllib.request
 

@@ -1,7 +1,5 @@
 """Jobs and generic resources through the command line, with real containers."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground, wait_for

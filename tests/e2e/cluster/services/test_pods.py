@@ -1,7 +1,5 @@
 """A sidecar's traffic takes its target's tunnel or goes nowhere, with real tun devices."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

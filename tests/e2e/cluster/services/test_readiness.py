@@ -1,7 +1,5 @@
 """A real server without a health check is ready when it listens."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground, wait_for

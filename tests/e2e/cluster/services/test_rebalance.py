@@ -1,7 +1,5 @@
 """A node that is added to a playground takes over tasks, and is a node like any other."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

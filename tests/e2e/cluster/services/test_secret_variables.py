@@ -1,7 +1,5 @@
 """Secrets as environment variables, with real containers."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from pathlib import Path

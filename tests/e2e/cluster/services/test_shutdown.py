@@ -1,7 +1,5 @@
 """Nodes that shut down gracefully or leave the cluster."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The lifecycle of a stack on one node: deploy, serve, scale, log, recover and remove."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A task cannot fill its node, and leaves no secret on it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

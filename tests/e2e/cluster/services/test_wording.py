@@ -1,7 +1,5 @@
 """Output is in the user's words: keys of the stack file, names, and the commands as they were typed."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A volume on btrfs works like any other, and its pool follows the node through restarts and power cuts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A failover loses only what it says, and a move, a drain and a shutdown lose nothing, even if the leader dies."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Whichever process dies at whichever step of a backup, no task stays frozen and the last good backup stays."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Routine trouble never ends a default lease. `ORCH_TEST_LEASE_MINUTES` sets how long the trouble goes on."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A volume with `failover` comes back automatically, and planned work on the managers does not silence it."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

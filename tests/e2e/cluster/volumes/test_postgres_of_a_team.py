@@ -1,7 +1,5 @@
 """A new team's PostgreSQL runs in a user namespace. A test in tests/e2e/guest repeats this on hosts with systemd."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

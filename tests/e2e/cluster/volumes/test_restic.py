@@ -1,7 +1,5 @@
 """A node's use of restic against real targets, with the distribution's version and a recent one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A volume's standby follows its data on real pools, and is replaced when its node leaves."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

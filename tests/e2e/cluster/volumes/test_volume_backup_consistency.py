@@ -1,7 +1,5 @@
 """Backups of databases under load are intact and complete, and a live copy is not."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A volume that is in use goes to btrfs and back, with all its data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The copies of volumes, through the command line and on real disks."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import tarfile

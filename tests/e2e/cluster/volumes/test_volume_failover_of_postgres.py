@@ -1,7 +1,5 @@
 """PostgreSQL's node loses its power or its disk under load, and nobody types a command. No period is shortened."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """A group that has a backup or a standby comes back, even with more volumes than a node copies at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Volumes with driver options, image mounts and drains, through the command line."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.cluster.playground_driver import Playground, wait_for

@@ -1,7 +1,5 @@
 """`orch volume restore` brings back a group of volumes and deletes nothing, and its advice works."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The standby of databases under load is intact and complete. The test of backups shows that the check can fail."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Whichever process dies at whichever step of a copy, no task stays frozen and the recorded standby is whole."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Volumes are exported, imported and moved, and a move loses nothing wherever it is interrupted."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

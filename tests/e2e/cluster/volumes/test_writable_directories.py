@@ -1,7 +1,5 @@
 """A writable directory beside a stack file becomes a volume, which is filled once, completely or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

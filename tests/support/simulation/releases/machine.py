@@ -1,7 +1,5 @@
 """Draws a stack, and then operations that apply to it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

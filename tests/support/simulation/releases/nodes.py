@@ -1,7 +1,5 @@
 """Nodes that run the test's programs, keep data, and say what they would serve from what the leader has sent them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """What users and accidents do to a stack. Each operation is plain data, so a sequence prints as a script."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator

@@ -4,8 +4,6 @@ They use what the user did and was told, and what the nodes run and serve. They 
 rule from the product. Each yields the symptoms that it finds.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

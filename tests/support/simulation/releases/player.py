@@ -1,7 +1,5 @@
 """Runs operations one at a time, and checks the invariants whenever the cluster has settled."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Releases of a site and its sidecars, whose entries in the stack file a test writes itself."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The nodes' part of moves, snapshots and failovers, on simulated disks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

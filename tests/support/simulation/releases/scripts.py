@@ -1,7 +1,5 @@
 """Fixed sequences. Each has once broken an invariant."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from support.simulation.releases.operations import (

@@ -1,7 +1,5 @@
 """The stacks of the state machine as plain data, and their Compose files."""
 
-from __future__ import annotations
-
 import io
 import json
 from dataclasses import dataclass, fields

@@ -1,7 +1,5 @@
 """A cluster with visitors, and what a user can observe of it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field, replace
 from unittest.mock import patch

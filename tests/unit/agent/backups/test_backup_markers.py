@@ -1,7 +1,5 @@
 """The test of whether nodes share a directory target."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a node decides about backups without running restic."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from datetime import UTC, datetime, timedelta

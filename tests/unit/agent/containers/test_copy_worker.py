@@ -1,7 +1,5 @@
 """Copies follow Docker's rules and never escape the container's root."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """A copy or a forwarded connection that makes no progress ends."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

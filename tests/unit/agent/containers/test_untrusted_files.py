@@ -1,7 +1,5 @@
 """Nothing that a container puts in place of a file makes the node wait."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable, Iterator

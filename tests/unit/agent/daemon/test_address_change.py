@@ -1,7 +1,5 @@
 """Which address a node uses after its host's addresses changed."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.daemon.address_change import Interfaces, JoinAddress, choose_address

@@ -1,7 +1,5 @@
 """The address that `orch cluster init` chooses on the hosts of various providers."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.host.interfaces import HostAddress, cluster_addresses

@@ -1,7 +1,5 @@
 """The manager process of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The root CA, certificate and tokens of a new cluster."""
 
-from __future__ import annotations
-
 from orch_agent.daemon.bootstrap import create_trust
 from orch_agent.host.membership import NodeMembership
 from orch_rpc.certificates import CertificateRole, digest, is_issued_by

@@ -1,7 +1,5 @@
 """The settings of a new cluster."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

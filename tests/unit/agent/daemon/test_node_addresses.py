@@ -1,7 +1,5 @@
 """The addresses that a node listens on and advertises."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

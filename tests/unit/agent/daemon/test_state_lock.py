@@ -1,7 +1,5 @@
 """Only one orchd uses a state directory, even while its predecessor is still exiting."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import threading

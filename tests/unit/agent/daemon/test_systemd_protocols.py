@@ -1,7 +1,5 @@
 """What orch's processes send to systemd: notifications, and log lines with priorities."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

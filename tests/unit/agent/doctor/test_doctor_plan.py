@@ -1,7 +1,5 @@
 """The probe plan and the local checks of the network doctor."""
 
-from __future__ import annotations
-
 from collections import Counter
 from ipaddress import IPv4Address
 

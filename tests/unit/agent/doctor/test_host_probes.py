@@ -1,7 +1,5 @@
 """Which ports a network check probes, and when it concludes that tasks cannot connect out."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

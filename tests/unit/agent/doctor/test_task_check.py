@@ -1,7 +1,5 @@
 """What a node finds in a task whose requests fail."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Only a disk that is dead, read-only, missing or hanging counts as failed. See decision 121."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """When a node counts as unable to start tasks."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

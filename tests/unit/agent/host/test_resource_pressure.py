@@ -1,7 +1,5 @@
 """When a node reports resource pressure, and what it blames."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Image garbage collection: when it runs, what it removes first and what it keeps."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection

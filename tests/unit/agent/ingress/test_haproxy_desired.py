@@ -1,7 +1,5 @@
 """What the agent wants HAProxy to have."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

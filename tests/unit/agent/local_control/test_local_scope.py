@@ -1,7 +1,5 @@
 """A worker's own API keeps a team to its objects without asking a manager."""
 
-from __future__ import annotations
-
 import contextvars
 
 import pytest

@@ -1,7 +1,5 @@
 """Following logs with inotify: nothing is polled, and nothing is missed."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """A log gives up old lines rather than fill the disk, and its readers learn of the lines that they miss."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Merging the logs of several tasks in timestamp order."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Relaying logs to the manager over a real gRPC stream."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

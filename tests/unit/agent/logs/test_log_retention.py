@@ -1,7 +1,5 @@
 """Which log files a node deletes."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A search finds what reading every line would find, reads little, and is fair to other readers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A node's logs on a real disk, while they rotate and the clock changes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Reading container logs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The data path's MTU, address and port."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """What a change costs a node does not depend on the size of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

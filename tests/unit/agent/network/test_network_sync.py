@@ -1,7 +1,5 @@
 """Converting assignments and sending them to the network process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Detecting unresponsive nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.network.peer_health import MAX_MISSES, MAX_PEERS, PeerLiveness

@@ -1,7 +1,5 @@
 """A node's history of requests keeps exact counts for a week, in bounded memory and across restarts."""
 
-from __future__ import annotations
-
 from orch_agent.observability.request_history import RequestHistory
 from orch_model.usage import request_columns
 from orch_proto import defaults

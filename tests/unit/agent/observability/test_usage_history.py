@@ -1,7 +1,5 @@
 """A node's history of usage keeps peaks and finished tasks, in bounded memory and across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """The parts of rootless mode that need no kernel support: directories, ID maps and port forwards."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The agent's heartbeats, against a scripted leader."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The order in which an agent tries managers."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

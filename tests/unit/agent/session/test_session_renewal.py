@@ -1,7 +1,5 @@
 """A session must not outlive the certificate that it was opened with, because exec and logs use its connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

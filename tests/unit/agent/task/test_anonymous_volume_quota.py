@@ -1,7 +1,5 @@
 """The anonymous volumes that containers leave behind count towards a quota."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

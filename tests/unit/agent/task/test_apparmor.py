@@ -1,7 +1,5 @@
 """The default AppArmor profile, and which profile a task gets."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """Converting block I/O limits for the runtime."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Draining a task before its stop signal."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Converting a task's spec into the runtime's configuration."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.errors import TaskFailure

@@ -1,7 +1,5 @@
 """The lifecycle of a task, tested against a scripted runtime."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

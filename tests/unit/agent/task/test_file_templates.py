@@ -1,7 +1,5 @@
 """Rendering templated configs and secrets for each task."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.errors import TaskFailure

@@ -1,7 +1,5 @@
 """A job's completion survives a reboot of its node."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

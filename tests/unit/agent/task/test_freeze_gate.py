@@ -1,7 +1,5 @@
 """Starts and stops of a task do not overlap with a snapshot's freeze."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When to probe a container and what the results mean."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

@@ -1,7 +1,5 @@
 """The /etc/hosts file of a task."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.task.setup.files import hosts_file, own_addresses

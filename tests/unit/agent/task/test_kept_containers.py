@@ -1,7 +1,5 @@
 """The records of standalone containers stay correct while the disk is slow."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

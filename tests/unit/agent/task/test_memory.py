@@ -1,7 +1,5 @@
 """Long-lived protobuf messages do not grow with the number of writes. Their memory is freed only as a whole."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Callable
 from pathlib import Path

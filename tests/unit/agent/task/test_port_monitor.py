@@ -1,7 +1,5 @@
 """A task's status says on which TCP ports the task listens, and a task without a health check waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

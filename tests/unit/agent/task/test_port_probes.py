@@ -1,7 +1,5 @@
 """HTTP and TCP health checks against real servers, including hostile ones."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

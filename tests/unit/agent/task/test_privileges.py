@@ -1,7 +1,5 @@
 """The privileges that a container requests, the node's policy, and the resulting configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

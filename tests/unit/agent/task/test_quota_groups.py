@@ -1,7 +1,5 @@
 """The quotas of teams map to groups."""
 
-from __future__ import annotations
-
 from orch_agent.task.quota_groups import group_limits, group_of
 from orch_proto.specs_pb2 import Team
 

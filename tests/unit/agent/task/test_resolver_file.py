@@ -1,7 +1,5 @@
 """The resolv.conf of tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.task.setup.files import resolv_conf

@@ -1,7 +1,5 @@
 """What a sidecar needs from its target before it starts."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

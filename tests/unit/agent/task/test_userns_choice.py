@@ -1,7 +1,5 @@
 """Which tasks get a user namespace, and what a team's members can do about it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """How the options of a volume become the arguments of mount(2)."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.volumes.mount_helper import kernel_arguments

@@ -1,7 +1,5 @@
 """A volume survives packing and unpacking, by orch and by GNU tar, and a bad archive is refused."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

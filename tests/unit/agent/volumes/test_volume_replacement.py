@@ -1,7 +1,5 @@
 """A restore replaces all volumes of a group or none, and keeps their data, wherever it is interrupted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count

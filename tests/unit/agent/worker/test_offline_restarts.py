@@ -1,7 +1,5 @@
 """Restarting tasks without a leader: the rules, and the worker that applies them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reporting task statuses to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 from orch_agent.worker.reporter import BURST_TASKS, StatusReporter

@@ -1,7 +1,5 @@
 """The worker across agent restarts, tested against a scripted runtime."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

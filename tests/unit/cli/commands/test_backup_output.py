@@ -1,7 +1,5 @@
 """What the commands for backups print."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The files that the options of a backup target name."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Commands against a real server on a socket."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

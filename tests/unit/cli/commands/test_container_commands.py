@@ -1,7 +1,5 @@
 """The client-side logic of exec, attach, cp and stats."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

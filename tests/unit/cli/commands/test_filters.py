@@ -1,7 +1,5 @@
 """``--filter`` on lists and prunes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What `orch image history` shows."""
 
-from __future__ import annotations
-
 from orch_cli.commands.image.history import history_rows
 
 

@@ -1,7 +1,5 @@
 """How ``orch cluster restore`` orders the restores of volumes."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

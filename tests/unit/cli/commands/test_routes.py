@@ -2,8 +2,6 @@
 
 # ruff: noqa: N802 - the names are gRPC's
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """``orch team``, where owners appear, and the commands that teams have replaced."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

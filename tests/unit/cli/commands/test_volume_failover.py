@@ -1,7 +1,5 @@
 """`orch volume failover` offers the standby's snapshot if the move to the standby fails."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest

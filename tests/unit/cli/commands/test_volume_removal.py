@@ -1,7 +1,5 @@
 """How `orch volume rm` handles the responses of nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from pathlib import Path

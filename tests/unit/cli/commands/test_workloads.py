@@ -1,7 +1,5 @@
 """The commands that take a stack or a service, and those that name the right command when they get one."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from pathlib import Path

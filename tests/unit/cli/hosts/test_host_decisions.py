@@ -1,7 +1,5 @@
 """Which hosts `orch node add` refuses, and the order and refusals of `orch node upgrade`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The times that --since and --until take."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

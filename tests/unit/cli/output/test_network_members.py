@@ -1,7 +1,5 @@
 """The services and tasks that `orch network inspect` lists."""
 
-from __future__ import annotations
-
 from orch_cli.output.networks import members
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState

@@ -1,7 +1,5 @@
 """Tables, templates, durations, sizes and progress."""
 
-from __future__ import annotations
-
 import argparse
 import io
 from contextlib import closing

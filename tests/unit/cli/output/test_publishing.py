@@ -1,7 +1,5 @@
 """How a deploy describes published ports."""
 
-from __future__ import annotations
-
 from orch_cli.output.publishing import address_note, publishing_lines
 from orch_proto.types_pb2 import Endpoint
 from support.compose.loading import service

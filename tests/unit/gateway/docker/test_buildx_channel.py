@@ -1,7 +1,5 @@
 """The gateway's calls to buildx, against a real gRPC server and against peers that break the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """What clients of the container endpoints cannot do."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Docker's streams over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager

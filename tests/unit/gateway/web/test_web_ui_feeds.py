@@ -1,7 +1,5 @@
 """Which users of the web UI share a feed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A page that applies every change knows the same as one that has just been opened."""
 
-from __future__ import annotations
-
 import copy
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The web UI's stack files are loaded in a child process that is limited, and that ends with its call."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every transaction settles access rules, so that must read no more in a large cluster than in a small one."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A user who may deploy one stack cannot harm the managers or other stacks."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.admission import validation

@@ -1,7 +1,5 @@
 """Ports used by host programs or other services are rejected before anything is written."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

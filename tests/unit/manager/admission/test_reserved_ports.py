@@ -1,7 +1,5 @@
 """The ports that a service cannot publish, because orch or another service has them."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.admission.ports import PortCheck

@@ -1,7 +1,5 @@
 """Which proxies a cluster may trust."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

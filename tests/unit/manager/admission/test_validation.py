@@ -1,7 +1,5 @@
 """Invalid specs are rejected before anything changes, with every problem listed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 tests/simulation/releases/test_field_effects.py shows what each effect does.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from orch_manager.admission.equivalence import with_current_spelling

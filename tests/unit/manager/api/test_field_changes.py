@@ -1,7 +1,5 @@
 """A plan shows changes in the keys of the stack file and in names."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

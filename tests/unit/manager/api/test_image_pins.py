@@ -1,7 +1,5 @@
 """A deploy pins each image to an identifier that every node can resolve."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import itertools

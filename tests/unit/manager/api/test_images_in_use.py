@@ -1,7 +1,5 @@
 """The manager reports which of a node's images are still in use."""
 
-from __future__ import annotations
-
 import contextvars
 
 import pytest

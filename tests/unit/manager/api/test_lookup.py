@@ -1,7 +1,5 @@
 """Names, short names and IDs find the object that the caller means, and no user's names capture another's."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 
 import pytest

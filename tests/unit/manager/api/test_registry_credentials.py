@@ -1,7 +1,5 @@
 """Registry logins reach only the nodes that need them, and no task."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.image_jobs.registry_logins import find_login

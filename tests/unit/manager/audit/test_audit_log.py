@@ -1,7 +1,5 @@
 """The audit files, their rate limit, and what never gets into them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

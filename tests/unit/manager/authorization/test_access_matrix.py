@@ -1,7 +1,5 @@
 """Every kind of node call against every role and scope, and callers that lower their own rights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A team member creates, changes and reads only the team's objects."""
 
-from __future__ import annotations
-
 import contextvars
 
 import pytest

@@ -1,7 +1,5 @@
 """A team cannot reach another owner through a similar name, a volume, a network, a port or a registry login."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

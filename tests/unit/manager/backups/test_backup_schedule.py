@@ -1,7 +1,5 @@
 """When backups are due, and how many stay."""
 
-from __future__ import annotations
-
 from orch_manager.volumes.backups import schedule
 from orch_model.cron import timing_problems
 from orch_proto import defaults

@@ -1,7 +1,5 @@
 """When the certificate rotation loop looks at the nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from orch_manager.ca.roots import start_rotation

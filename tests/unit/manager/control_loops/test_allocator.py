@@ -1,7 +1,5 @@
 """The allocator never assigns a resource twice, and explains failures."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

@@ -1,7 +1,5 @@
 """The planner of a rebalance finds the most even spread, with the fewest moves."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What nodes can offer, and what tasks can claim of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_model.generic_resources import are_free, claim, parse_offers, values_by_kind

@@ -1,7 +1,5 @@
 """A global service runs exactly one task on each eligible node."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

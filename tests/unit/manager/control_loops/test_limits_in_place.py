@@ -1,7 +1,5 @@
 """An update that only changes limits keeps its tasks, unless their node cannot apply the limits."""
 
-from __future__ import annotations
-
 from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Action, Create, ServiceContext, SetDesired, SetLimits
 from orch_manager.releases.changes import with_new_spec

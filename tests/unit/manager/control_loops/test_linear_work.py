@@ -1,7 +1,5 @@
 """The leader's work grows linearly with ports and replicas. Work is counted in function calls, not in time."""
 
-from __future__ import annotations
-
 import cProfile
 from collections.abc import Callable
 from itertools import product

@@ -1,7 +1,5 @@
 """Node support and driver options of networks are checked before anything is written."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Unavailable subnets and static addresses are detected before anything is written."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Replicated services converge to their replica count and follow their restart policy."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Objects marked for removal are deleted once they are unused."""
 
-from __future__ import annotations
-
 from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.state import task_states
 from orch_manager.store.tables import State

@@ -1,7 +1,5 @@
 """Automatic subnets avoid the routes of all nodes, and the doctor names overlaps that arise later."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The scheduler filters nodes, explains rejections, spreads tasks and never overcommits."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

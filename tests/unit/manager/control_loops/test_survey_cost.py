@@ -1,7 +1,5 @@
 """The check for data examines only the replicas that a write can affect."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

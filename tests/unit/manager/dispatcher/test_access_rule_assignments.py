@@ -1,7 +1,5 @@
 """Which nodes get access rules and protected routes, and what a client asks them to confirm."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from typing import Any

@@ -1,7 +1,5 @@
 """Tasks leave the balancers of all nodes before they are stopped."""
 
-from __future__ import annotations
-
 from orch_manager.dispatcher.connection_draining import DrainTracker
 
 

@@ -1,7 +1,5 @@
 """The assignments that nodes receive, and the reports that the dispatcher accepts from them."""
 
-from __future__ import annotations
-
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import task_statuses
 from orch_manager.dispatcher.assignments import concerns_agent, split_into_messages

@@ -1,7 +1,5 @@
 """What the nodes that serve routes receive, and what an agent makes of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_agent.network.desired_state import LocalNode, service_on_network

@@ -1,7 +1,5 @@
 """The session registry passes the changes of a real store on to the agents' sessions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

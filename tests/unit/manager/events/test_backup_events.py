@@ -1,7 +1,5 @@
 """Backups in the cluster's events."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.events.derivation import EventDeriver

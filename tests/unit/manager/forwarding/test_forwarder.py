@@ -1,7 +1,5 @@
 """Forwarded calls when the leader fails or changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The routing table of RPC methods."""
 
-from __future__ import annotations
-
 from orch_proto import ca_pb2, control_pb2, daemon_pb2, dispatcher_pb2, raft_pb2
 from orch_rpc import method_access
 

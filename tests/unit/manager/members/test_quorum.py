@@ -1,7 +1,5 @@
 """Quorum arithmetic and its messages."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The loop that promotes and removes members never keeps the event loop to itself."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The swap of a manager's state directory, and the settings that each manager takes to the next datastore."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable

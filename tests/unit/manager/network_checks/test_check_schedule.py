@@ -1,7 +1,5 @@
 """When the leader checks the network of each node, and in which groups."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Collection

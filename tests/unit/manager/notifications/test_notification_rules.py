@@ -1,7 +1,5 @@
 """When problems are announced and cleared, and what the messages say."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which base images a build gets from other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Access to the cluster's registry credentials during builds."""
 
-from __future__ import annotations
-
 import contextvars
 
 import pytest

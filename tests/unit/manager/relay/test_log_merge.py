@@ -1,7 +1,5 @@
 """The logs of several nodes are merged by time."""
 
-from __future__ import annotations
-
 from orch_manager.logs.merge import WINDOW_S, LineMerger
 from orch_proto.node_pb2 import LogLine
 

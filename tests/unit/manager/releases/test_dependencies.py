@@ -1,7 +1,5 @@
 """``depends_on`` delays a service's tasks until its dependencies are ready, once per revision."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """Which answers fail a new revision, and which show that it has done well."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Which revision of a service is the stable one, which slots run it, and what a rollback restores."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which certificate a host gets and when it is ordered, and which settings are accepted."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Certificates that would harm the proxy, or that it would refuse."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

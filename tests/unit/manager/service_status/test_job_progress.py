@@ -1,7 +1,5 @@
 """How a deploy evaluates a job."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.service_status.rollout_progress import evaluate_with_rollout

@@ -1,7 +1,5 @@
 """The leader's rollout status for a change, and how a deploy reports it."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch._convergence.progress import progress_of

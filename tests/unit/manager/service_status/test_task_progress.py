@@ -1,7 +1,5 @@
 """When a stack counts as converged, and which reason is shown until then."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Readers see a stack's file, unless it may hold the password of a volume."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.state.volumes.options import may_contain_password

@@ -1,7 +1,5 @@
 """The leader does not repeat a pass over all services or copies for each volume."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from unittest.mock import Mock, call, patch
 

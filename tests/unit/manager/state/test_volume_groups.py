@@ -1,7 +1,5 @@
 """A group is the volumes that one service or pod writes, according to its spec."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

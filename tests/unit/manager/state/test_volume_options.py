@@ -1,7 +1,5 @@
 """Driver options of volumes: the policies that they need, and the passwords in them."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.admission import validation

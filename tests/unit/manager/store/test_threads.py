@@ -1,7 +1,5 @@
 """Work in other threads sees one state, takes turns by owner, and lets the event loop run."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """Every field that a team member can send is classified as allowed, allowed within a range, or forbidden."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

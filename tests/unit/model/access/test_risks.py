@@ -1,7 +1,5 @@
 """Which privileges are root-equivalent, which are safe for a team, and how rules are merged."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_model.access.risks import fewest_rules, is_root_equivalent, is_safe_for_team

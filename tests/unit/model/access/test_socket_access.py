@@ -1,7 +1,5 @@
 """No team member gains rights through the Docker API socket of a task."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

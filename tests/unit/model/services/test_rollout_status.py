@@ -1,7 +1,5 @@
 """When a release of a service counts as successful."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

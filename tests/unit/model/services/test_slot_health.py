@@ -1,7 +1,5 @@
 """Every slot has exactly one class, and a task that shows it."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_manager.state.task_states import COMPLETE, FAILED, PENDING, READY, RUNNING, SHUTDOWN, STARTING

@@ -1,7 +1,5 @@
 """What `find_problems` says about access rules."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

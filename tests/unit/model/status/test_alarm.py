@@ -1,7 +1,5 @@
 """The alarm that keeps short peaks out of `orch status`."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_model.status.alarm import Alarm

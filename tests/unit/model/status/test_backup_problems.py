@@ -1,7 +1,5 @@
 """Backups in the status. Notifications are made from the same problems."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_model.status.problems import Severity, find_problems

@@ -1,7 +1,5 @@
 """How `orch status` shows the problems that the leader's network checks have stored."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

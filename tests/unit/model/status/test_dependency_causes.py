@@ -1,7 +1,5 @@
 """A proxy that fails because of a service that it depends on is not blamed for that."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which events, waits and problems `orch explain` shows for an object."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

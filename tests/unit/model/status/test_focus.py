@@ -1,7 +1,5 @@
 """`orch status STACK` examines only the stacks that matter, and reports what filtering all problems would."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

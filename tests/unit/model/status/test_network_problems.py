@@ -1,7 +1,5 @@
 """How `orch doctor network` interprets probe results."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from orch import Examination

@@ -1,7 +1,5 @@
 """What `find_problems` says about a node's resource pressure."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orch_gateway.web.rows import RowTables

@@ -1,7 +1,5 @@
 """The rules of `find_problems` and `explain` for states that the simulation does not produce."""
 
-from __future__ import annotations
-
 import cProfile
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The reasons for decisions about pods, moves and devices reach events, explanations, problems and the web UI."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from orch_gateway.web.rows import RowTables

@@ -1,7 +1,5 @@
 """Which problem the failing requests of a service follow from."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What `find_problems` says about routes, their certificates and the nodes that serve them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

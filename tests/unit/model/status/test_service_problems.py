@@ -1,7 +1,5 @@
 """What `orch status` says about services that lack replicas, wait for a dependency or have a failed update."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

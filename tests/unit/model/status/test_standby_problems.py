@@ -1,7 +1,5 @@
 """What `orch status` says about the standbys of volumes and about automatic failover."""
 
-from __future__ import annotations
-
 import pytest
 
 from orch_model.status.problems import NO_LEADER, Severity

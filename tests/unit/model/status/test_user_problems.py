@@ -1,7 +1,5 @@
 """When the expiry of a user's certificate is a problem, and for whom."""
 
-from __future__ import annotations
-
 from orch_manager.ca.users import expiring_users, forget_expired, remove_user
 from orch_manager.state.queries import redacted
 from orch_model.status.problems import find_problems

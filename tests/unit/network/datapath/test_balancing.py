@@ -1,7 +1,5 @@
 """Backend selection for a service's VIP."""
 
-from __future__ import annotations
-
 from orch_network.addresses import parse_address
 from orch_network.datapath.balancing import LoadBalancer
 from orch_network.datapath.rules.sets import ROUTER_BACKENDS

@@ -1,7 +1,5 @@
 """Routes to tasks on other nodes."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

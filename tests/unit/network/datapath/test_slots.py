@@ -1,7 +1,5 @@
 """The slots of a virtual address."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The DNS codec and the zones, against dnslib and against random bytes."""
 
-from __future__ import annotations
-
 import dnslib
 import pytest
 from hypothesis import example, given

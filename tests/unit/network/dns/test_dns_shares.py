@@ -1,7 +1,5 @@
 """How the DNS server's limits are divided."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """A guest on a shared network cannot capture the names that other stacks resolve."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Members of a quorum find each other before they are healthy, and a service's name prefers healthy tasks."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Which published ports use the proxy instead of NAT."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

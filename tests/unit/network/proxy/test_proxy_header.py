@@ -1,7 +1,5 @@
 """Headers of the PROXY protocol, against the examples and rules of its specification."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Attaches a client to the main process of a container."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, aclosing
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Remembers exec instances between the requests that create, start and inspect them."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter

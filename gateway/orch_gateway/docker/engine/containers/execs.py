@@ -3,8 +3,6 @@
 As in Docker, a command keeps running after the connection that started it has closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 All of them need the deploy role, even to read, because a container's files can contain secrets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Lists and inspects containers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

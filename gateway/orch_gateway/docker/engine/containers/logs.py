@@ -1,7 +1,5 @@
 """Streams the logs of containers, tasks and services."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the task behind a container's name or ID, and waits for it to change."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Helpers for attach and exec: forwarding a process's streams, and parsing detach keys and sizes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

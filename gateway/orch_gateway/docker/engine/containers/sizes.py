@@ -1,7 +1,5 @@
 """Measures the disk space that containers use, for ``docker ps --size`` and ``docker system df``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Self
 

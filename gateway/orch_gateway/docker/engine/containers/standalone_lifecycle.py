@@ -4,8 +4,6 @@ A standalone container is one from ``docker run``, which is not part of a servic
 handlers for the tasks of services.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress

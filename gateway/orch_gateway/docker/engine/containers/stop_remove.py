@@ -4,8 +4,6 @@ The handlers here are for the tasks of services, where the service replaces a co
 most requests for standalone containers to `standalone_lifecycle` first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reports the processes and the resource usage of a container."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator
