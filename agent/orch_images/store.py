@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, override
 
 from orch_images import archive, digests, origin, reference, rootfs
 from orch_images.catalog import ImageCatalog
@@ -16,6 +16,7 @@ class ImageStore(ImageCatalog):
 
     layers: LayerStore
 
+    @override
     def _open_layers(self) -> LayerStore:
         return LayerStore(self.root / "layers", self._staging, durable=self._durable, is_for_team=bool(self.scope.team))
 

@@ -6,7 +6,7 @@ Image builds and upgrades use this client. The agent has a separate, asynchronou
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, override
 
 from orch_kernel.packets.client import PacketClient
 from orch_network import limits, protocol
@@ -30,6 +30,7 @@ class NetworkClient(PacketClient):
         super().__init__(path, connect_timeout_s=timeout_s, timeout_s=timeout_s)
 
     @staticmethod
+    @override
     def rebuild_error(error: Mapping[str, Any]) -> NetworkError:
         """Reconstructs the network process's exception from the ``error`` field of a response."""
         error_type = BY_KIND.get(error.get("kind", ""), NetworkError)

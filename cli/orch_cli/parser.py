@@ -3,7 +3,7 @@
 import argparse
 import os
 import re
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, override
 
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, NEXT_LINE, UsageError
 from orch_cli.help import EXAMPLES, example_lines
@@ -113,11 +113,13 @@ class Parser(argparse.ArgumentParser):
         first = self._option_string_actions.get(word[:2])
         return first is not None and first.nargs == 0 and word[2:3].isalpha()
 
+    @override
     def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         """Returns the help, followed by the command's examples. They are not wrapped, so that they can be pasted."""
         examples = "".join(f"  {line}\n" for line in example_lines(self._command))
         return super().format_help(formatter) + (f"\nexamples:\n{examples}" if examples else "")
 
+    @override
     def error(self, message: str) -> NoReturn:
         """Raises `UsageError` for a parse error, instead of exiting as argparse does."""
         lines = [f"usage: {self.synopsis()}"] if self._command else []

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass, field
+from typing import override
 
 from orch_playground.layout import Layout
 from orch_playground.partition import Cuts
@@ -19,6 +20,7 @@ class Delay:
     delay_ms: float
     jitter_ms: float = 0.0
 
+    @override
     def __str__(self) -> str:
         more = f" to {self.delay_ms + self.jitter_ms:g}" if self.jitter_ms else ""
         return f"delayed by {self.delay_ms:g}{more} ms"

@@ -4,6 +4,7 @@ import builtins
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from typing import override
 
 from orch._connection.reconnect import repeating
 from orch._objects import Objects, WriteResult
@@ -24,6 +25,7 @@ class Networks(Objects[Network]):
 
     _type = Network
 
+    @override
     async def get(self, reference: str) -> Network:
         """Returns the network with a name, an ID or a unique prefix of an ID.
 

@@ -3,7 +3,7 @@
 import builtins
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing
-from typing import Literal
+from typing import Literal, override
 
 from orch._cluster import ClusterHandle
 from orch._convergence.wait import WAIT_TIMEOUT_S, Progress, follow_progress, require_converged
@@ -37,6 +37,7 @@ class Nodes(Objects[Node]):
 
     _type = Node
 
+    @override
     async def get(self, reference: str) -> Node:
         """Returns a node, given its name, its ID or a unique prefix of its ID.
 

@@ -9,6 +9,7 @@ from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import PurePath
+from typing import override
 
 from orch_compose.syntax.encoding import decode, replace_invalid
 from orch_proto import defaults
@@ -97,10 +98,12 @@ class _WatchedVariables(UserDict[str, str]):
         super().__init__(variables)
         self._on_lookup = on_lookup
 
+    @override
     def __contains__(self, name: object) -> bool:
         self._on_lookup(str(name), self.data.get(str(name)))
         return name in self.data
 
+    @override
     def __getitem__(self, name: str) -> str:
         self._on_lookup(name, self.data.get(name))
         return self.data[name]

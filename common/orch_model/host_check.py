@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 _KERNEL_RELEASE: Final = "/proc/sys/kernel/osrelease"
 _OS_RELEASE: Final = "/etc/os-release"
@@ -40,6 +40,7 @@ class Finding(NamedTuple):
     #: A note is only shown. It neither refuses a host nor counts as a problem.
     is_note: bool = False
 
+    @override
     def __str__(self) -> str:
         return f"{self.why}: {self.advice}"
 

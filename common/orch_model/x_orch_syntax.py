@@ -8,7 +8,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import reduce
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, override
 
 from google.protobuf.message import Message
 
@@ -92,10 +92,12 @@ class Text(Syntax):
         self._parse = parse
         self._spell = spell
 
+    @override
     def parse(self, text: str) -> Any:
         """Converts a setting's text into the field's value, with the function given to the constructor."""
         return self._parse(text)
 
+    @override
     def spell(self, value: Any) -> object:
         """Formats a field's value as text, with the function given to the constructor."""
         return self._spell(value)
@@ -107,12 +109,15 @@ class _Duration(Syntax):
     def __init__(self, hint: str = "") -> None:
         self._hint = hint
 
+    @override
     def parse(self, text: str) -> int | None:
         return None if text in ("", "off") else parse_duration_ms(text)
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> int | None:
         return mapping.duration_ms(key, hint=self._hint)
 
+    @override
     def spell(self, value: int) -> str:
         return format_duration_ms(value)
 
@@ -120,11 +125,13 @@ class _Duration(Syntax):
 class _Count(Syntax):
     metavar = "NUMBER"
 
+    @override
     def parse(self, text: str) -> int:
         if not re.fullmatch(r"[0-9]{1,18}", text):
             raise ValueError("expected an integer")
         return int(text)
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> int | None:
         return mapping.integer(key, 1)
 
@@ -147,10 +154,12 @@ class Switch(Syntax):
     def __init__(self, *, on: object = True, off: object = False) -> None:
         self._values = {True: on, False: off, None: None}
 
+    @override
     def parse(self, text: str) -> object:
         """Parses a Boolean as Docker's flags write it, and returns the value to store for true or false."""
         return self._values[parse_boolean(text)]
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> object:
         """Reads a Boolean from a stack file, and returns the value to store for true or false, or None if unset."""
         return self._values[mapping.boolean(key)]
@@ -164,17 +173,20 @@ class Choice(Syntax):
         self._values = values
         self._words = {value: word for word, value in values.items()}
 
+    @override
     def parse(self, text: str) -> object:
         """Returns the stored value for a keyword. Raises ValueError if the keyword is not one of the choices."""
         if text not in self._values:
             raise ValueError(f"expected one of {', '.join(self._values)}")
         return self._values[text]
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> object:
         """Reads the keyword at a key of a stack file, and returns its stored value, or None if absent or invalid."""
         word = mapping.choice(key, tuple(self._values))
         return None if word is None else self._values[word]
 
+    @override
     def spell(self, value: object) -> object:
         """Returns the keyword for a stored value, or the value itself if no keyword has it."""
         return self._words.get(value, value)
@@ -219,6 +231,7 @@ class Group(Syntax):
         self.main_is_phrase = main_is_phrase
         self._main = main
 
+    @override
     def parse(self, text: str) -> Message | None:
         """Parses ``KEY=VALUE,KEY=VALUE`` into the setting's message. Returns None for ``0`` and ``off``."""
         if text in ("0", "off"):
@@ -232,6 +245,7 @@ class Group(Syntax):
         texts = {current_key(key, self.parts): value for key, value in written.items()}
         return self._message({name: self.parts[name].syntax.parse(value) for name, value in texts.items()})
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> Message | None:
         """Reads the setting's message from a stack file, or returns None if the key is absent.
 

@@ -3,7 +3,7 @@
 import ipaddress
 import re
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument
@@ -23,6 +23,7 @@ class Address:
     #: The mutual TLS port.
     port: int = defaults.MANAGER_PORT
 
+    @override
     def __str__(self) -> str:
         """Returns ``HOST:PORT`` in the form that gRPC accepts."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 import grpc
 import grpc.aio
@@ -154,6 +154,7 @@ class Authorization(Interceptor):
     def __init__(self, policy: ServerPolicy | None = None) -> None:
         self._policy = policy or ServerPolicy()
 
+    @override
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],

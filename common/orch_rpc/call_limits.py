@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, override
 
 import grpc
 import grpc.aio
@@ -195,6 +195,7 @@ class CallLimits(Interceptor):
         self._rate = RateLimit(defaults.PEER_CALLS_PER_SECOND, defaults.PEER_CALL_BURST)
         self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
 
+    @override
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],

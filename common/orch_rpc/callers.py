@@ -6,7 +6,7 @@ Clients use this module too, so it does not import the certificate library.
 import json
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Final, override
 
 from orch_model.access.certificate_roles import CertificateRole
 from orch_model.service_names import parse_task_name
@@ -82,6 +82,7 @@ class Caller:
     #: The login name that a local caller has stated. It is not verified.
     login: str = field(default="", repr=False, compare=False)
 
+    @override
     def __str__(self) -> str:
         if self.user_role is not None:
             limit = f", team {self.team}" if self.team else ""

@@ -9,7 +9,7 @@ import ipaddress
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -164,6 +164,7 @@ class Authority:
     #: appended to issued certificates, so that peers that trust only the previous root accept them.
     cross_signed_pem: bytes = b""
 
+    @override
     def __repr__(self) -> str:
         return f"Authority({digest(self.certificate_pem)[:12]}…)"
 

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from socketserver import TCPServer, ThreadingMixIn
-from typing import Final
+from typing import Final, override
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import CollectorRegistry, Metric, make_wsgi_app
@@ -34,6 +34,7 @@ class _RequestHandler(WSGIRequestHandler):
 
     timeout = 10.0
 
+    @override
     def handle(self) -> None:
         head = b""
         while (line := self.rfile.readline(_REQUEST_BYTES - len(head))).strip():
@@ -42,6 +43,7 @@ class _RequestHandler(WSGIRequestHandler):
         self.rfile = io.BytesIO(head)
         super().handle()
 
+    @override
     def log_message(self, *_: object, **__: object) -> None:
         pass
 
@@ -59,6 +61,7 @@ class _Server(ThreadingMixIn, WSGIServer):
         self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         super().__init__((host, port), _RequestHandler)
 
+    @override
     def server_bind(self) -> None:
         TCPServer.server_bind(self)
         self.server_name, self.server_port = self.socket.getsockname()[:2]
@@ -82,6 +85,7 @@ class LoopCollector(Collector):
         self._lock = threading.Lock()
         self._latest: Future[list[Metric]] | None = None
 
+    @override
     def collect(self) -> Iterable[Metric]:
         """Collects the metrics on the event loop and waits for them. Must not be called from the loop's thread."""
         with self._lock:  # Waiting scrapes share one collection, so that a flood cannot stall the loop.

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, override
 
 import grpc
 import grpc.aio
@@ -156,6 +156,7 @@ class ErrorInterceptor(Interceptor):
     def __init__(self, observer: CallObserver = _ignore_call) -> None:
         self._observer = observer
 
+    @override
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],

@@ -9,7 +9,7 @@ import hmac
 import re
 import secrets
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 from orch_rpc.errors import InvalidArgument
 
@@ -30,6 +30,7 @@ class JoinToken:
     #: The secret that authenticates the joining node and determines its role.
     secret: str
 
+    @override
     def __repr__(self) -> str:
         return f"JoinToken(root_digest={self.root_digest!r}, secret=…)"
 

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, override
 
 from orch_support import loggers
 
@@ -61,10 +61,12 @@ class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
     If both happen at once, the group raises `CancelledError` instead of the errors.
     """
 
+    @override
     async def __aenter__(self) -> Self:
         self._guard = CancellationGuard()
         return await super().__aenter__()
 
+    @override
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

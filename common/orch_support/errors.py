@@ -1,5 +1,7 @@
 """The base classes of the errors that are shown to users."""
 
+from typing import override
+
 
 class ExplainedError(Exception):
     """An error that says what failed, why, and what to do next.
@@ -17,6 +19,7 @@ class ExplainedError(Exception):
         sentence = f"{what}: {why}" if why else what
         super().__init__(f"{sentence}; {advice}" if advice else sentence)
 
+    @override
     def __reduce__(self) -> tuple[object, ...]:
         # By default, pickle would pass the message to the constructor, whose parameters differ between subclasses.
         return type(self).__new__, (type(self), *self.args), vars(self)

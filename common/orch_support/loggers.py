@@ -15,7 +15,7 @@ import socket
 import sys
 import time
 from pathlib import Path
-from typing import Final, TextIO
+from typing import Final, TextIO, override
 
 ROOT: Final = "orch"
 _SYSLOG_PRIORITIES: Final = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3}
@@ -33,6 +33,7 @@ def _format_value(value: object) -> str:
 class _LineFormatter(logging.Formatter):
     """A formatter that writes one line per event, with a UTC timestamp in milliseconds."""
 
+    @override
     def format(self, record: logging.LogRecord) -> str:
         stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         name = record.name.removeprefix(f"{ROOT}.")
@@ -48,6 +49,7 @@ class _JournalFormatter(logging.Formatter):
     It writes no timestamp, because the journal adds one.
     """
 
+    @override
     def format(self, record: logging.LogRecord) -> str:
         priority = _SYSLOG_PRIORITIES.get(record.levelno, _SYSLOG_PRIORITIES[logging.ERROR])
         text = f"{record.name.removeprefix(f'{ROOT}.')} {super().format(record)}"
@@ -66,6 +68,7 @@ class _JournalHandler(logging.Handler):
         self._socket = socket.socket(fileno=os.dup(2))
         self._dropped = 0
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         # The leading newline terminates an earlier event that was only partly sent.
         notice = f"\n<4>log log.dropped: events={self._dropped}\n" if self._dropped else ""

@@ -3,7 +3,7 @@
 The managers store the log themselves, so a majority of them must be alive.
 """
 
-from typing import Final
+from typing import Final, override
 
 from orch_consensus.quorum import Quorum, majority
 
@@ -15,10 +15,12 @@ MAX_RECOMMENDED: Final = 7
 class MajorityQuorum(Quorum):
     """The quorum rules of the embedded datastore, which needs a majority of the voting managers."""
 
+    @override
     def needed(self, voters: int) -> int:
         """Returns how many of the voters must be alive for the cluster to have a leader: a majority."""
         return majority(voters)
 
+    @override
     def size_warning(self, voters: int) -> str:
         """Returns a warning if the number of managers is even or too high, or an empty string."""
         if voters > MAX_RECOMMENDED:
@@ -29,6 +31,7 @@ class MajorityQuorum(Quorum):
         few = f"{voters} managers tolerate the loss of {lost or 'none'}, as {voters - 1} would"
         return f"{few}; an odd number is better: add one, or demote one"
 
+    @override
     def no_leader(self, voters: int) -> tuple[str, str]:
         """Returns the cause and the advice to show when there is no leader.
 

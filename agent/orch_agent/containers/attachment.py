@@ -10,6 +10,7 @@ import os
 import socket
 import termios
 from pathlib import Path
+from typing import override
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.containers.descriptors import PIPES, receive_descriptor
@@ -78,6 +79,7 @@ class Attachment(StreamForwarder):
             listening.cancel()
             self.close()
 
+    @override
     async def signal(self, number: int) -> None:
         """Sends a signal to the task's main process."""
         task_id = self._controller.task.id
@@ -87,6 +89,7 @@ class Attachment(StreamForwarder):
         except (LinkRefused, LinkLost) as error:
             log.info("attach.signal_failed", task=task_id, why=str(error))
 
+    @override
     def end_input(self) -> None:
         """Handles the end of the client's input by closing the task's standard input, if `stdin_once` is set.
 

@@ -5,7 +5,7 @@ import os
 import secrets
 import socket
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.containers.descriptors import PIPES, receive_descriptor
@@ -157,6 +157,7 @@ class Command(StreamForwarder):
         await self._supervisor.started.wait()
         await self._client.send(calls.RelayOutput(ready=True))
 
+    @override
     async def signal(self, number: int) -> None:
         """Sends a signal to the command."""
         try:

@@ -5,7 +5,7 @@ import io
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 import grpc
 
@@ -84,7 +84,8 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         self._node = node
         self._restoring: asyncio.Task[daemon.RestoreClusterResponse] | None = None
 
-    async def NodeInfo(self, request: daemon.NodeInfoRequest, context: _Context) -> daemon.NodeInfoResponse:  # noqa: N802, ARG002 -- gRPC's names
+    @override
+    async def NodeInfo(self, request: daemon.NodeInfoRequest, context: _Context) -> daemon.NodeInfoResponse:
         """Returns this node's membership state, role and version, and optionally a summary of the host."""
         member = self._node.member
         info = daemon.NodeInfoResponse(state=daemon.MEMBERSHIP_STATE_INACTIVE)
@@ -103,7 +104,8 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         info.version = VERSION
         return info
 
-    async def ContainerEvents(self, request: ObjectEventsRequest, context: _Context) -> AsyncIterator[ObjectEvent]:  # noqa: N802, ARG002
+    @override
+    async def ContainerEvents(self, request: ObjectEventsRequest, context: _Context) -> AsyncIterator[ObjectEvent]:
         """Streams the events of this node's containers."""
         if (member := self._node.member) is not None:
             view = member.agent.local_view
@@ -111,54 +113,63 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
                 if is_event_visible(event, view.teams()):
                     yield event
 
-    async def InitCluster(self, request: daemon.InitClusterRequest, context: _Context) -> daemon.InitClusterResponse:  # noqa: N802, ARG002
+    @override
+    async def InitCluster(self, request: daemon.InitClusterRequest, context: _Context) -> daemon.InitClusterResponse:
         """Creates a single-manager cluster."""
         return await self._node.init_cluster(request)
 
-    async def JoinCluster(self, request: daemon.JoinClusterRequest, context: _Context) -> daemon.JoinClusterResponse:  # noqa: N802, ARG002
+    @override
+    async def JoinCluster(self, request: daemon.JoinClusterRequest, context: _Context) -> daemon.JoinClusterResponse:
         """Joins a cluster."""
         return await self._node.join_cluster(request)
 
-    async def SetAddress(self, request: daemon.SetAddressRequest, context: _Context) -> daemon.SetAddressResponse:  # noqa: N802, ARG002
+    @override
+    async def SetAddress(self, request: daemon.SetAddressRequest, context: _Context) -> daemon.SetAddressResponse:
         """Changes this node's addresses."""
         new = await self._node.set_address(request)
         return daemon.SetAddressResponse(
             advertise_address=new.advertise_address, data_path_address=new.data_path_address
         )
 
-    async def LeaveCluster(self, request: daemon.LeaveClusterRequest, context: _Context) -> daemon.LeaveClusterResponse:  # noqa: N802, ARG002
+    @override
+    async def LeaveCluster(self, request: daemon.LeaveClusterRequest, context: _Context) -> daemon.LeaveClusterResponse:
         """Leaves the cluster."""
         return daemon.LeaveClusterResponse(notes=await self._node.leave_cluster(force=request.force))
 
-    async def UnlockCluster(  # noqa: N802
+    @override
+    async def UnlockCluster(
         self,
         request: daemon.UnlockClusterRequest,
-        context: _Context,  # noqa: ARG002
+        context: _Context,
     ) -> daemon.UnlockClusterResponse:
         """Unlocks a locked manager."""
         await self._node.unlock_cluster(request.unlock_key)
         return daemon.UnlockClusterResponse()
 
-    async def RecoverCluster(  # noqa: N802
+    @override
+    async def RecoverCluster(
         self,
-        request: daemon.RecoverClusterRequest,  # noqa: ARG002
-        context: _Context,  # noqa: ARG002
+        request: daemon.RecoverClusterRequest,
+        context: _Context,
     ) -> daemon.RecoverClusterResponse:
         """Recovers a cluster that has lost quorum, by making this node its only manager."""
         return await self._node.recover_cluster()
 
-    async def CheckRestore(self, request: daemon.CheckRestoreRequest, context: _Context) -> daemon.CheckRestoreResponse:  # noqa: N802, ARG002
+    @override
+    async def CheckRestore(self, request: daemon.CheckRestoreRequest, context: _Context) -> daemon.CheckRestoreResponse:
         """Checks that a cluster may be restored on this node, without changing anything."""
         await self._node.check_restore()
         return daemon.CheckRestoreResponse()
 
-    async def RestoreCluster(self, request_iterator: Any, context: _Context) -> daemon.RestoreClusterResponse:  # noqa: N802, ARG002
+    @override
+    async def RestoreCluster(self, request_iterator: Any, context: _Context) -> daemon.RestoreClusterResponse:
         """Restores a cluster from a streamed backup."""
         state = io.BytesIO()
         first = await _receive(request_iterator, state)
         return await self._restore(first, state.getvalue())
 
-    async def RestoreFromTarget(  # noqa: N802
+    @override
+    async def RestoreFromTarget(
         self, request: daemon.RestoreFromTargetRequest, context: _Context
     ) -> AsyncIterator[daemon.RestoreProgress]:
         """Restores a cluster's images and state from a backup target, and streams the progress.
@@ -209,7 +220,8 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         self._restoring = asyncio.create_task(restore(), name="cluster-restore")
         return await asyncio.shield(self._restoring)
 
-    async def HostFirewall(self, request: daemon.HostFirewallRequest, context: _Context) -> daemon.HostFirewallResponse:  # noqa: N802, ARG002
+    @override
+    async def HostFirewall(self, request: daemon.HostFirewallRequest, context: _Context) -> daemon.HostFirewallResponse:
         """Lists what the host's firewall must let in, after opening or closing it as requested."""
         options = self._options
         if options.is_rootless:
@@ -224,7 +236,8 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         facts = FirewallFacts(manager_port=parse_address(options.listen_address).port)
         return await asyncio.to_thread(openings.open, request.open, facts)
 
-    async def Shutdown(self, request: daemon.ShutdownRequest, context: _Context) -> daemon.ShutdownResponse:  # noqa: N802, ARG002
+    @override
+    async def Shutdown(self, request: daemon.ShutdownRequest, context: _Context) -> daemon.ShutdownResponse:
         """Stops the daemon."""
         self._node.shut_down(remove_everything=request.remove_everything)
         return daemon.ShutdownResponse()

@@ -3,6 +3,7 @@
 import ipaddress
 import secrets
 from dataclasses import dataclass
+from typing import override
 
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
@@ -104,6 +105,7 @@ class FirstNodeTrust:
     #: The join token for workers.
     worker_token: str
 
+    @override
     def __repr__(self) -> str:
         return f"FirstNodeTrust({self.identity!r})"
 

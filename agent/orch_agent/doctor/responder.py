@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import socket
 import zlib
-from typing import Any, Final
+from typing import Any, Final, override
 
 from orch_agent.network.probe_packets import STREAM_BYTES
 
@@ -18,10 +18,12 @@ class _Echo(asyncio.DatagramProtocol):
 
     _transport: asyncio.DatagramTransport
 
+    @override
     def connection_made(self, transport: Any) -> None:
         """Stores the transport."""
         self._transport = transport
 
+    @override
     def datagram_received(self, data: bytes, addr: Any) -> None:
         """Echoes a datagram."""
         self._transport.sendto(data, addr)

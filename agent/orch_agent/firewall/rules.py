@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, override
 
 import msgspec
 
@@ -94,6 +94,7 @@ class Firewall:
 class Ufw(Firewall):
     """ufw, which writes each rule for IPv4 and IPv6, and accepts ICMP and established connections by itself."""
 
+    @override
     def rules(self, traffic: Traffic) -> Iterator[Rule]:
         """Yields the rule in the form in which `ufw show added` lists it."""
         if traffic.hook not in self.chains or traffic.protocol == "icmp" or traffic.is_established:
@@ -131,6 +132,7 @@ class Firewalld(Firewall):
     #: The zones of the interfaces on which "clients" and "nodes" arrive. A missing entry means the default zone.
     zones: Mapping[str, str] = field(default_factory=dict)
 
+    @override
     def rules(self, traffic: Traffic) -> Iterator[Rule]:
         """Yields a runtime rule and a permanent one, because a reload would discard other programs' runtime rules."""
         if traffic.hook is not Hook.INPUT or traffic.protocol == "icmp":
@@ -148,6 +150,7 @@ class Firewalld(Firewall):
         for program in (runtime, f"{runtime} --permanent"):
             yield self._rule(program, kind, [value], is_saved=True)
 
+    @override
     def task_rules(self) -> Iterator[Rule]:
         """Yields the runtime rules that put the links to the routers into the zone `trusted`.
 
@@ -178,6 +181,7 @@ class Iptables(Firewall):
 
     ip_version: int = 4
 
+    @override
     def rules(self, traffic: Traffic) -> Iterator[Rule]:
         """Yields a rule for the top of the chain, because a chain may end with a rule that rejects everything."""
         # Oracle Cloud's chain OUTPUT accepts by default, but rejects the link-local addresses of the routers.
@@ -209,6 +213,7 @@ class NftTable(Firewall):
     family: str = "inet"
     table: str = "filter"
 
+    @override
     def rules(self, traffic: Traffic) -> Iterator[Rule]:
         """Yields a rule for the top of each chain that would drop the traffic."""
         ip = {0: self.family, 4: "ip", 6: "ip6"}[traffic.ip_version]

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, override
 
 from orch_model.network.private_addresses import is_private_address
 from orch_network import limits
@@ -31,6 +31,7 @@ class HostAddress:
     #: False if the interface is down, or the address is secondary, temporary or deprecated.
     is_dependable: bool = True
 
+    @override
     def __str__(self) -> str:
         return f"{self.address} ({self.interface})"
 

@@ -1,7 +1,7 @@
 """Restricts a team's members to their own team's objects when they use this node's local API."""
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, override
 
 from orch_model.access.teams import TeamsByName, name_owner, stated_team
 from orch_model.labels import NAMESPACE_LABEL
@@ -26,6 +26,7 @@ class DaemonPolicy(ServerPolicy):
     def __init__(self, teams: Callable[[], TeamsByName]) -> None:
         self._teams = teams
 
+    @override
     def resolve_team(self, caller: Caller) -> str:
         """Returns the name of the team that a caller's credentials state.
 
@@ -34,6 +35,7 @@ class DaemonPolicy(ServerPolicy):
         team = stated_team(self._teams(), caller.team)
         return team.name if team else caller.team
 
+    @override
     def check_scope(self, caller: Caller, method: str, request: Any) -> None:
         """Raises PermissionDenied if a team member's request is one that only a manager could authorise."""
         check_local_scope(caller, method, request)

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable, Iterator
 from ctypes import c_char_p, c_size_t, c_void_p
 from dataclasses import replace
-from typing import Final
+from typing import Final, override
 
 from orch_agent.logs.log_files import Block
 from orch_agent.logs.log_records import LineJoiner, LogEntry
@@ -55,15 +55,18 @@ class LineFinder(LineJoiner):
         self._matched: set[str] = set()
 
     @property
+    @override
     def is_within_line(self) -> bool:
         """Whether a split line has begun and its remaining records are still to come."""
         return bool(self._unfinished or self._matched)
 
+    @override
     def clear(self) -> None:
         """Forgets the unfinished lines."""
         super().clear()
         self._matched.clear()
 
+    @override
     def candidates(self, block: Block) -> Iterator[bytes]:
         """Yields the unparsed records of a block that may belong to a matching line.
 
@@ -96,6 +99,7 @@ class LineFinder(LineJoiner):
             if data.find(b'"stream"', found + 1, newline) >= 0:
                 yield data.rfind(b"\n", 0, found) + 1
 
+    @override
     def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
         """Yields the matching lines that these records complete, and buffers unfinished lines for the next call."""
         for record in records:
@@ -113,11 +117,13 @@ class LineFinder(LineJoiner):
                 self._unfinished[record.stream] = replace(record, line=overlap)
                 yield from self._if_matching(joined)
 
+    @override
     def flush(self) -> Iterator[LogEntry]:
         """Yields the buffered unfinished lines that contain the search text, and empties the buffer."""
         for entry in super().flush():
             yield from self._if_matching(entry)
 
+    @override
     def flush_stalled(self) -> Iterator[LogEntry]:
         """Yields the stalled lines that already contain the search text, without a newline. `join` yields their rest.
 

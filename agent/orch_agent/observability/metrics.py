@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import override
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -136,6 +137,7 @@ class NodeCollector(Collector):
         self._image_bytes_freed = image_bytes_freed
         self._routes = routes
 
+    @override
     def collect(self) -> Iterator[Metric]:
         """Yields all of the node's metrics for a scrape, leaving out those whose source does not answer in time."""
         yield _info("orch_build_info", "Version of orch", {"version": VERSION})

@@ -11,6 +11,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import override
 
 from orch_builder.containers.runner import RunSettings
 from orch_builder.errors import BuildError
@@ -38,6 +39,7 @@ class _ContextEntries(TarStream):
     An archive then yields the same files as a directory that the client sends as a listing.
     """
 
+    @override
     def __iter__(self) -> Iterator[TarEntry]:
         kept = (entry for entry in super().__iter__() if entry.kind is not TarEntryKind.FIFO)
         return (replace(entry, uid=0, gid=0, xattrs={}) for entry in kept)

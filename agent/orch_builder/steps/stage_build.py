@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import override
 
 from orch_builder.containers.runner import Output
 from orch_builder.dockerfile import metadata
@@ -91,6 +92,7 @@ class _Position:
     number: int
     total: int
 
+    @override
     def __str__(self) -> str:
         return f"[{self.label}{self.number}/{self.total}]"
 

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import BinaryIO
+from typing import BinaryIO, override
 
 from orch_proto import defaults
 
@@ -81,6 +81,7 @@ class MeteredReader(io.BufferedReader):
         self._meter = meter
         self._position = 0
 
+    @override
     def read(self, size: int | None = -1, /) -> bytes:
         """Reads from the file and updates the meter.
 

@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable
 from compression import zstd
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from orch_images.digests import CHUNK_BYTES, ByteSource
 from orch_images.errors import ArchiveRefused, LimitExceeded
@@ -119,14 +119,17 @@ class _Prefixed(io.RawIOBase):
         self.read_bytes = len(prefix)
         self._source = source
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: Any, /) -> int:
         data = self.read(len(buffer))
         buffer[: len(data)] = data
         return len(data)
 
+    @override
     def read(self, size: int = -1, /) -> bytes:
         if self._prefix:
             data, self._prefix = self._prefix[:size], self._prefix[size:]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import override
 
 from orch_kernel import KernelError
 from orch_network.addresses import family_of, mac_of
@@ -116,11 +117,13 @@ class DirectNetwork(Router):
         self._context = context
         context.parents.acquire(network.id, self._settings.parent)
 
+    @override
     def lan_gateway(self, state: FamilyState) -> bytes | None:
         """Returns the LAN's gateway for the default route of tasks, or b"" if the network is internal and has none."""
         return b"" if self.network.internal else state.gateway
 
     @property
+    @override
     def supports_prelinking(self) -> bool:
         """Whether pooled namespaces may be linked to this network before they have a task.
 
@@ -128,6 +131,7 @@ class DirectNetwork(Router):
         """
         return False
 
+    @override
     def attach(self, task_id: str, addresses: tuple[bytes, ...], task_end: TaskLinkEnd, spare: int = 0) -> None:
         """Creates a task's macvlan or ipvlan link on the parent interface, and records the task's addresses."""
         assert not spare
@@ -138,6 +142,7 @@ class DirectNetwork(Router):
         self.tasks[task_id] = TaskLink(task_id, addresses, 0)
         self.task_of_address.update(dict.fromkeys(addresses, task_id))
 
+    @override
     def adopt(self, task_id: str, addresses: tuple[bytes, ...]) -> bool:
         """Registers an already attached task after the network process has restarted, and always returns True.
 
@@ -146,6 +151,7 @@ class DirectNetwork(Router):
         self._register(task_id, addresses)
         return True
 
+    @override
     def has_link(self, task_id: str) -> bool:
         """Returns whether the task is registered as attached to this network.
 
@@ -153,10 +159,12 @@ class DirectNetwork(Router):
         """
         return task_id in self.tasks
 
+    @override
     def delete_link(self, task_id: str) -> None:
         """Deletes a task's link immediately. On a direct network, `detach` already does exactly that."""
         self.detach(task_id)
 
+    @override
     def detach(self, task_id: str) -> None:
         """Detaches a task from the network, and immediately deletes its macvlan or ipvlan link.
 
@@ -178,6 +186,7 @@ class DirectNetwork(Router):
             links = rt.links_by_name(link).values()
             link.execute([rt.delete_link(interface.name) for interface in links if interface.index in with_address])
 
+    @override
     def release_host_resources(self) -> None:
         """Removes the network from the host and releases its parent interface."""
         super().release_host_resources()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from typing import override
 
 from orch_kernel import KernelError
 from orch_kernel.packets.server import PacketServer, Request
@@ -26,6 +27,7 @@ class ControlServer(PacketServer):
         self._controller = controller
         self._counters = controller.counters
 
+    @override
     def handle(self, request: Request) -> None:
         """Performs the operation in a control socket request, and responds with its result or its error."""
         try:
@@ -50,6 +52,7 @@ class ControlServer(PacketServer):
         operation = read(arguments, OPERATIONS[request.op], request.op)
         return operation.perform(self._controller) or Result({})
 
+    @override
     def report(self, error: Exception) -> dict[str, object]:
         """Converts an exception to the ``error`` field of a response, which has a ``kind`` and a ``message``.
 
@@ -63,10 +66,12 @@ class ControlServer(PacketServer):
         message = f"{type(error).__name__}: {error}; see the log of the network process for details"
         return {"kind": NetworkError.kind, "message": message}
 
+    @override
     def on_too_many_connections(self) -> None:
         """Counts a control connection that was refused because too many clients are connected."""
         self._counters.failed("too_many_clients")
 
+    @override
     def on_send_failed(self) -> None:
         """Counts a response that was dropped because its client has disconnected or does not read."""
         self._counters.failed("client_lost")

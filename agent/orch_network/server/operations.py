@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 
 from msgspec import Meta
 
@@ -81,6 +81,7 @@ _PortKeys = Annotated[tuple[_PortKey, ...], Meta(max_length=limits.MAX_PORTS)]
 class _NetworkSet(Operation, frozen=True):
     network: Network
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         validation.check_network(self.network, "network_set: network")
         controller.network_set(self.network)
@@ -89,6 +90,7 @@ class _NetworkSet(Operation, frozen=True):
 class _NetworkRemove(Operation, frozen=True):
     id: Id
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.network_remove(self.id)
 
@@ -96,6 +98,7 @@ class _NetworkRemove(Operation, frozen=True):
 class _SourcesReserve(Operation, frozen=True):
     ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_NETWORKS)]
 
+    @override
     def perform(self, controller: NetworkController) -> Result:
         return Result({"sources": {each: controller.uplinks.reserve(each) for each in self.ids}})
 
@@ -103,6 +106,7 @@ class _SourcesReserve(Operation, frozen=True):
 class _SourcesKeep(Operation, frozen=True):
     ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_NETWORKS)]
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.uplinks.retain(self.ids)
 
@@ -110,6 +114,7 @@ class _SourcesKeep(Operation, frozen=True):
 class _SubnetsSet(Operation, frozen=True):
     subnets: SubnetTexts
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.cluster_subnets.replace(self.subnets)
 
@@ -117,6 +122,7 @@ class _SubnetsSet(Operation, frozen=True):
 class _Attach(Operation, frozen=True):
     task: Task
 
+    @override
     def perform(self, controller: NetworkController) -> Result:
         path = controller.attach(validation.checked_task(self.task, "attach: task"))
         return Result({"netns": path}, after_send=controller.finish_attaches)
@@ -125,6 +131,7 @@ class _Attach(Operation, frozen=True):
 class _Reattach(Operation, frozen=True):
     task: Task
 
+    @override
     def perform(self, controller: NetworkController) -> Result:
         reattach(controller, validation.checked_task(self.task, "reattach: task"))
         return Result({"netns": controller.paths.task(self.task.task_id)})
@@ -133,6 +140,7 @@ class _Reattach(Operation, frozen=True):
 class _Detach(Operation, frozen=True):
     task_id: Id
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.detach(self.task_id)
 
@@ -146,6 +154,7 @@ class _Fence(Operation, frozen=True):
     task_id: Id
     until_ms: Annotated[int, Meta(ge=0, lt=1 << 53)] | None
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         path = controller.paths.task(self.task_id)
         if self.until_ms is None:
@@ -159,6 +168,7 @@ class _ServicesKeep(Operation, frozen=True):
     network_id: Id
     ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_SERVICES_PER_NETWORK)]
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.services.retain(self.network_id, self.ids)
 
@@ -170,6 +180,7 @@ class _ServicePatch(Operation, frozen=True):
     kept: _TaskIds = ()
     base: Version = 0
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         validation.check_service(self.service, "service_patch: service")
         controller.services.put(self.network_id, self.service, removed=self.removed, kept=self.kept, base=self.base)
@@ -179,6 +190,7 @@ class _ServiceRemove(Operation, frozen=True):
     network_id: Id
     service_id: Id
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.services.remove(self.network_id, self.service_id)
 
@@ -189,6 +201,7 @@ class _TargetsSet(Operation, frozen=True):
     targets: _Targets
     removed: _Targets | None = None
 
+    @override
     def perform(self, controller: NetworkController) -> Result:
         for target in self.targets + (self.removed or ()):
             validation.check_route_target(target, "route_targets_set: target")
@@ -199,11 +212,13 @@ class _TargetsSet(Operation, frozen=True):
 class _TargetsKeep(Operation, frozen=True):
     ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_ROUTE_TARGETS)]
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.route_targets.retain(self.ids)
 
 
 class _FlowsSettle(Operation, frozen=True):
+    @override
     def perform(self, controller: NetworkController) -> Result:
         return Result({"settled": controller.flows.flush_now()})
 
@@ -212,6 +227,7 @@ class _FlowsSettle(Operation, frozen=True):
 class _PortsSet(Operation, frozen=True):
     ports: Annotated[tuple[PublishedPort, ...], Meta(max_length=limits.MAX_PORTS)]
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         for index, port in enumerate(self.ports):
             validation.check_port(port, f"ports_set: ports[{index}]")
@@ -221,6 +237,7 @@ class _PortsSet(Operation, frozen=True):
 class _PortsKeep(Operation, frozen=True):
     ports: _PortKeys
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.publisher.retain(tuple(port.checked() for port in self.ports))
 
@@ -228,6 +245,7 @@ class _PortsKeep(Operation, frozen=True):
 class _PortPatch(Operation, frozen=True):
     port: PublishedPort
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         validation.check_port(self.port, "port_patch: port")
         controller.publisher.put(self.port)
@@ -238,6 +256,7 @@ class _PortRemove(Operation, frozen=True):
     published: PortNumber
     host_ip: Text = ""
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.publisher.remove(self.host_ip, self.protocol, self.published)
 
@@ -245,6 +264,7 @@ class _PortRemove(Operation, frozen=True):
 class _PortsTry(Operation, frozen=True):
     ports: _PortKeys
 
+    @override
     def perform(self, controller: NetworkController) -> Result:
         keys = [port.checked() for port in self.ports]
         used_by = [controller.node.reservations.probe(key) for key in keys]
@@ -256,6 +276,7 @@ class _PeersSet(Operation, frozen=True):
     peers: Annotated[tuple[Peer, ...], Meta(max_length=limits.MAX_PEERS)]
     removed: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_PEERS)] | None = None
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         for index, peer in enumerate(self.peers):
             validation.check_peer(peer, f"peers_set: peers[{index}]")
@@ -267,6 +288,7 @@ class _PeersSet(Operation, frozen=True):
 class _ForwardingSet(Operation, frozen=True):
     mode: ForwardingMode
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.node.set_forwarding(self.mode)
 
@@ -274,6 +296,7 @@ class _ForwardingSet(Operation, frozen=True):
 class _FirewallSet(Operation, frozen=True):
     enabled: bool
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.node.set_firewall(is_enabled=self.enabled)
 
@@ -284,6 +307,7 @@ class _NodesAdmit(Operation, frozen=True):
     udp_ports: _PortNumbers
     admit: bool
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         validation.check_addresses(self.addresses, "nodes_admit: addresses")
         controller.node.set_cluster_ports(ClusterPorts(self.addresses, self.tcp_ports, self.udp_ports, self.admit))
@@ -298,6 +322,7 @@ class _Haproxy(Operation, frozen=True):
 
     run: bool
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         if self.run:
             controller.keeper.enable_process(limits.HAPROXY_PROCESS)
@@ -306,11 +331,13 @@ class _Haproxy(Operation, frozen=True):
 
 
 class _Key(Operation, frozen=True):
+    @override
     def perform(self, controller: NetworkController) -> Result:
         return Result({"key": controller.encryption.key.hex()})
 
 
 class _Digest(Operation, frozen=True):
+    @override
     def perform(self, controller: NetworkController) -> Result:
         services = {
             network_id: {service.id: service.version for service in router.services.values()}
@@ -322,26 +349,31 @@ class _Digest(Operation, frozen=True):
 
 
 class _Status(Operation, frozen=True):
+    @override
     def perform(self, controller: NetworkController) -> Result:
         return Result(status(controller))
 
 
 class _Stats(Operation, frozen=True):
+    @override
     def perform(self, controller: NetworkController) -> Result:
         return Result(stats(controller))
 
 
 class _Ping(Operation, frozen=True):
+    @override
     def perform(self, controller: NetworkController) -> Result:
         return Result({"firewall_changes": controller.node.count_firewall_changes()})
 
 
 class _Version(Operation, frozen=True):
+    @override
     def perform(self, _controller: NetworkController) -> Result:
         return Result(_RUNNING_VERSION)
 
 
 class _Reconcile(Operation, frozen=True):
+    @override
     def perform(self, controller: NetworkController) -> Result:
         return Result({"repairs": [asdict(repair) for repair in reconcile(controller)]})
 
@@ -349,6 +381,7 @@ class _Reconcile(Operation, frozen=True):
 class _Shutdown(Operation, frozen=True):
     remove: bool = False
 
+    @override
     def perform(self, controller: NetworkController) -> None:
         controller.removes_all_on_exit = self.remove
         controller.loop.stop()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 
 from msgspec import Meta, Struct
 
@@ -38,6 +38,7 @@ class _Entry(Struct, frozen=True):
     address: Text
     port: _RouterPort
 
+    @override
     def __str__(self) -> str:
         is_ipv4 = family_of(parse_address(self.address, "address")) is IPV4
         return f"{self.address}:{self.port}" if is_ipv4 else f"[{self.address}]:{self.port}"

@@ -9,7 +9,7 @@ import tarfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, override
 
 from orch_cli.errors import CliError, path_errors
 
@@ -94,6 +94,7 @@ class _EndChecker(io.RawIOBase):
         #: The offset just after the last non-zero byte that has been read.
         self._data_end = 0
 
+    @override
     def read(self, size: int = -1, /) -> bytes:
         data = self._source.read(size)
         if used := len(data.rstrip(b"\0")):

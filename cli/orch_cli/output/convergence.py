@@ -6,7 +6,7 @@ import shutil
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TextIO
+from typing import Final, TextIO, override
 
 from orch import ServiceConvergence, ServiceProgress, TaskTransfer
 from orch_cli.output.escaping import escape_line, redraw
@@ -149,6 +149,7 @@ class PlainProgress(DeployProgress):
         #: The (service name, task error) of each failure that has had a line.
         self._failures: set[tuple[str, str]] = set()
 
+    @override
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
@@ -178,6 +179,7 @@ class PlainProgress(DeployProgress):
             line = f"{time.strftime('%H:%M:%S')} {self._short_name(service)} {', '.join(parts)}"
             print(f"{line} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
 
+    @override
     def notify(self, text: str) -> None:
         """Prints a notice with a timestamp."""
         print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
@@ -223,6 +225,7 @@ class JsonProgress(DeployProgress):
         super().__init__(stack, stream)
         self._shown: dict[str, tuple[ServiceProgress, TaskTransfer | None]] = {}
 
+    @override
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
@@ -262,6 +265,7 @@ class JsonProgress(DeployProgress):
                     }
                 print(json.dumps(record, ensure_ascii=False), file=self._stream, flush=True)
 
+    @override
     def notify(self, text: str) -> None:
         """Prints a notice as a JSON line."""
         print(json.dumps({"stack": self._stack, "notice": text}), file=self._stream, flush=True)
@@ -274,6 +278,7 @@ class TerminalProgress(DeployProgress):
         super().__init__(stack, stream)
         self._lines = 0
 
+    @override
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
@@ -302,6 +307,7 @@ class TerminalProgress(DeployProgress):
         counts = _counts(service, is_brief=True)
         return f"{mark} {name:<{width}}  {bar}{counts}  {_describe(service, transfers)}"
 
+    @override
     def notify(self, text: str) -> None:
         """Erases the progress lines, and prints a notice in their place."""
         if self._lines:

@@ -5,6 +5,7 @@ import os
 import threading
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from typing import override
 
 from orch._builds.inputs import local_inputs
 from orch._builds.listing import Entry, list_directory, read_bytes, read_ignore_rules
@@ -77,6 +78,7 @@ class _LocalSource(BuildSource):
         self._entries: dict[str, list[Entry]] = {}
         self.has_credentials = bool(build.secrets or build.agents or logins)
 
+    @override
     async def dockerfile(self) -> tuple[str, str]:
         build = self._build
         if build.inline:
@@ -89,6 +91,7 @@ class _LocalSource(BuildSource):
         except ValueError as error:
             raise InvalidArgument(f"cannot build with {path}", *error.args) from error
 
+    @override
     async def listing(self, context: str, paths: Sequence[str] | None) -> BuildListing:
         return await _in_thread(lambda stop: self._list(context, paths, stop))
 
@@ -103,6 +106,7 @@ class _LocalSource(BuildSource):
         self._entries[context] = list_directory(directory, read_ignore_rules(directory, dockerfile), used, stop)
         return BuildListing(self._entries[context], directory, _cache_owner())
 
+    @override
     async def files(self, context: str, positions: Sequence[int]) -> AsyncGenerator[bytes]:
         paths = [f"{self._directories[context]}/{self._entries[context][at][0]}" for at in positions]
         with closing(_chunks(paths)) as chunks:
@@ -110,15 +114,19 @@ class _LocalSource(BuildSource):
                 for chunk in batch:
                     yield chunk
 
+    @override
     async def secret(self, name: str) -> bytes | None:
         return self._build.secrets.get(name)
 
+    @override
     async def login(self, registry: str) -> RegistryLogin | None:
         return self._logins.get(registry)
 
+    @override
     async def has_agent(self, name: str) -> bool:
         return name in self._build.agents
 
+    @override
     async def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
         reader, writer = await asyncio.open_unix_connection(self._build.agents[name])
 

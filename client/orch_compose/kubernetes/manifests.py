@@ -4,7 +4,7 @@ import copy
 import re
 from collections import Counter
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import yaml
 
@@ -21,7 +21,8 @@ from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 class _Dumper(yaml.SafeDumper):
     """A YAML dumper that writes no aliases, and quotes the strings that Kubernetes would read as another type."""
 
-    def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002 - PyYAML's signature
+    @override
+    def ignore_aliases(self, data: Any) -> bool:
         return True
 
 

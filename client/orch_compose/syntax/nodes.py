@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 
 class Mark(NamedTuple):
@@ -11,6 +11,7 @@ class Mark(NamedTuple):
     file: str
     line: int
 
+    @override
     def __str__(self) -> str:
         """Returns ``file:line``, which editors and terminals recognise."""
         return f"{self.file}:{self.line}"

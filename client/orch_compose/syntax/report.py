@@ -3,7 +3,7 @@
 import enum
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from orch_compose.syntax.nodes import Mark, Node, ScalarNode
 
@@ -36,6 +36,7 @@ class Problem(NamedTuple):
     #: Set if the problem is a variable that is not set, or a file that cannot be read.
     cause: Cause | None = None
 
+    @override
     def __str__(self) -> str:
         """Returns ``file:line: services.web.deploy.replicas: what; why; hint``."""
         sentence = "; ".join(part for part in (self.what, self.why, self.hint) if part)

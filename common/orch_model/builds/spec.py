@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import PurePath
+from typing import override
 
 #: Marks a named context as an image instead of a directory, as in docker buildx.
 IMAGE = "docker-image://"
@@ -131,6 +132,7 @@ class PlatformRun(Build):
     is_last: bool
 
     @property
+    @override
     def options(self) -> dict[str, object]:
         """The build options to send to the node, with the results of the earlier platforms and no local names.
 

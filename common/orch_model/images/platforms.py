@@ -5,7 +5,7 @@ Sources: OCI image specification, image-index.md, "Platform Variants"; container
 
 import re
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, override
 
 #: The platform name that requests an image which runs on every CPU of a node's architecture. Builds use it for base
 #: images.
@@ -43,6 +43,7 @@ class ImagePlatform:
     architecture: str
     variant: str = ""
 
+    @override
     def __str__(self) -> str:
         return f"{self.os}/{self.architecture}/{self.variant}".rstrip("/")
 

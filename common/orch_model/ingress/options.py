@@ -5,7 +5,7 @@ Stack files, flags, labels, deploy plans and help are all derived from this tabl
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from orch_model.ingress.access_rule_syntax import parse_forward_auth, parse_public_path, parse_range
 from orch_model.ingress.parsing import parse_host, parse_path
@@ -23,11 +23,13 @@ _YEAR_S: Final = 365 * _DAY_S
 class _Port(Syntax):
     metavar = "PORT"
 
+    @override
     def parse(self, text: str) -> int:
         if not re.fullmatch(r"[0-9]{1,5}", text) or not 0 < int(text) < 2**16:
             raise ValueError("port is a number from 1 to 65535")
         return int(text)
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> int | None:
         return mapping.integer(key, 1, 65535)
 
@@ -35,6 +37,7 @@ class _Port(Syntax):
 class _MaxAge(Syntax):
     metavar = "true|false|DURATION"
 
+    @override
     def parse(self, text: str) -> int | None:
         if text.isalpha() and text.lower() in TRUE_WORDS | FALSE_WORDS:  # "0" is a duration, not false
             return _YEAR_S if text.lower() in TRUE_WORDS else None
@@ -46,9 +49,11 @@ class _MaxAge(Syntax):
             raise ValueError(f"expected whole seconds, and at most {MAX_UINT32 // _DAY_S}d")
         return seconds
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> Any:
         return next(iter(mapping.each_parsed(key, self.parse)), None)  # unlike `parsed`, it accepts a Boolean
 
+    @override
     def spell(self, value: int) -> object:
         if value == _YEAR_S:
             return True
@@ -66,10 +71,12 @@ class ListOf(Syntax):
         self.metavar = metavar
         self._parse = parse
 
+    @override
     def parse(self, text: str) -> list[str]:
         """Parses one value from the one-line syntax, and returns it as a list with a single item."""
         return [self._parse(text)]
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> list[str]:
         """Reads the list under `key` in a stack file, and returns its valid items, parsed."""
         return mapping.each_parsed(key, self._parse)
@@ -85,6 +92,7 @@ class PairsOf(Syntax):
         self.metavar = metavar
         self.parse_pair = parse
 
+    @override
     def parse(self, text: str) -> dict[str, str]:
         """Parses one pair from the one-line syntax. A space after the colon is needed only if a path has a colon."""
         name, colon, value = text.partition(": " if re.match(r"/\S*: ", text) else ":")
@@ -92,6 +100,7 @@ class PairsOf(Syntax):
             raise ValueError(f"expected {self.metavar}")
         return dict([self.parse_pair(name, value)])
 
+    @override
     def read(self, mapping: YamlMapping, key: str) -> dict[str, str]:
         """Reads the mapping under `key` in a stack file, and returns its valid pairs, parsed."""
         return dict(mapping.pairs_parsed(key, self.parse_pair))

@@ -5,7 +5,7 @@ The checks are generators that yield None every millisecond or so, which lets a 
 
 from collections.abc import Iterator
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from google.protobuf.message import DecodeError, Message
 
@@ -37,6 +37,7 @@ class Violation(NamedTuple):
     #: Why the value is refused, such as "has 300 characters, but the limit is 255".
     reason: str
 
+    @override
     def __str__(self) -> str:
         """Returns the violation as an error message, without a full stop."""
         return f"{self.owner}: {self.key} {self.reason}" if self.owner else f"{self.key} {self.reason}"

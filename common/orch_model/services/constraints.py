@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import override
 
 from orch_model.images.platforms import normal_architecture
 from orch_proto.objects_pb2 import Node
@@ -32,6 +33,7 @@ class Constraint:
     equal: bool
     value: str
 
+    @override
     def __str__(self) -> str:
         return f"{self.key} {'==' if self.equal else '!='} {self.value}"
 

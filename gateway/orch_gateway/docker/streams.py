@@ -10,7 +10,7 @@ import struct
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing, suppress
 from enum import IntEnum
-from typing import Any, Final
+from typing import Any, Final, override
 
 from aiohttp import http_parser, web, web_protocol
 
@@ -140,9 +140,11 @@ class HijackedConnection:
 class _HijackedResponse(web.StreamResponse):
     """A response that sends nothing, so that aiohttp does not write to a hijacked connection."""
 
+    @override
     async def prepare(self, _request: web.BaseRequest) -> None:
         """Does nothing, because `hijack` has already sent the response's headers."""
 
+    @override
     async def write_eof(self, _data: bytes = b"") -> None:
         """Does nothing, because `hijack` has already closed the connection."""
 

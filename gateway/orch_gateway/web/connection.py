@@ -1,6 +1,7 @@
 """A browser's HTTP connection, with tight limits on its duration and data until it has signed in."""
 
 import asyncio
+from typing import override
 
 from aiohttp import web
 
@@ -36,6 +37,7 @@ class WebUiConnection(web.RequestHandler):
         if not self._deadline.expired() and not self.closed.is_set():
             self._deadline.reschedule(asyncio.get_running_loop().time() + seconds)
 
+    @override
     def data_received(self, data: bytes) -> None:
         """Passes received data on to aiohttp, or aborts the connection if it exceeds the allowed bytes.
 
@@ -47,6 +49,7 @@ class WebUiConnection(web.RequestHandler):
         elif self.transport is not None:
             self.transport.abort()
 
+    @override
     def connection_lost(self, exc: BaseException | None) -> None:
         """Sets the `closed` event when the connection ends, which wakes the task that owns it."""
         super().connection_lost(exc)

@@ -1,10 +1,9 @@
 """The gRPC servicer of the control API, which is defined in control.proto."""
-# ruff: noqa: N802 - gRPC defines the method names
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from orch_consensus.errors import DatastoreFull
 from orch_manager.api.autolock import Autolock
@@ -142,6 +141,7 @@ class ControlService(ControlServicer):
 
     # ---- stacks --------------------------------------------------------------------------------------
 
+    @override
     async def ApplyStack(self, request: control.ApplyStackRequest, context: _Context) -> control.ApplyStackResponse:
         """Deploys or rolls back a stack, and retries the certificate orders for its routes."""
         del context
@@ -151,12 +151,14 @@ class ControlService(ControlServicer):
             await self._issuer.retry(self._store.find(Service, stack_id=response.stack_id))
         return response
 
+    @override
     async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what a deploy would change."""
         del context
         request.author = current_author()
         return await self.stacks.plan(request, read_only=is_reader(current_call().caller))
 
+    @override
     async def GetStackSource(
         self, request: control.GetStackSourceRequest, context: _Context
     ) -> control.GetStackSourceResponse:
@@ -169,11 +171,13 @@ class ControlService(ControlServicer):
 
         return await in_thread(self._store, read)
 
+    @override
     async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:
         """Compares two releases of a stack, or one release with what is running."""
         await self._barrier(stale=is_stale(context))
         return await in_thread(self._store, lambda: diff(self._store, request))
 
+    @override
     async def SetStackStopped(
         self, request: control.SetStackStoppedRequest, context: _Context
     ) -> control.SetStackStoppedResponse:
@@ -181,11 +185,13 @@ class ControlService(ControlServicer):
         del context
         return await self.stacks.set_stopped(request)
 
+    @override
     async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:
         """Starts removing a stack."""
         del context
         return await self.stacks.remove(request)
 
+    @override
     async def ListStackVolumes(
         self, request: control.ListStackVolumesRequest, context: _Context
     ) -> control.StackVolumesResponse:
@@ -193,6 +199,7 @@ class ControlService(ControlServicer):
         del context
         return await self._stack_volumes.plan(request.stack)
 
+    @override
     async def RemoveStackVolume(
         self, request: control.RemoveStackVolumeRequest, context: _Context
     ) -> control.StackVolumesResponse:
@@ -202,6 +209,7 @@ class ControlService(ControlServicer):
 
     # ---- objects -------------------------------------------------------------------------------------
 
+    @override
     async def Get(self, request: control.GetRequest, context: _Context) -> control.GetResponse:
         """Returns one object by its name or ID, with its secrets redacted."""
         await self._barrier(stale=request.stale or is_stale(context))
@@ -213,6 +221,7 @@ class ControlService(ControlServicer):
         item = find() if is_exact and not current_call().caller.team else await in_thread(self._store, find)
         return control.GetResponse(object=view_of(self._store, item, brief=False))
 
+    @override
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
         """Lists the objects of one kind."""
         await self._barrier(stale=request.stale or is_stale(context))
@@ -220,12 +229,14 @@ class ControlService(ControlServicer):
         response.datastore_full = isinstance(self._store.datastore.status().problem, DatastoreFull)
         return response
 
+    @override
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
         """Creates one service, network, secret, config or volume."""
         del context
         created, warnings = await self.objects.create(request)
         return control.CreateResponse(object=redacted(created), warnings=warnings)
 
+    @override
     async def Update(self, request: control.UpdateRequest, context: _Context) -> control.UpdateResponse:
         """Replaces an object's spec, or acts on a service: restart, roll back, pause, resume, promote or run."""
         del context
@@ -234,6 +245,7 @@ class ControlService(ControlServicer):
             updated = self._store.get(Service, updated.id) or updated
         return control.UpdateResponse(object=redacted(updated), warnings=warnings)
 
+    @override
     async def Remove(self, request: control.RemoveRequest, context: _Context) -> control.RemoveResponse:
         """Removes one object. With `volumes`, a standalone container's anonymous volumes are deleted too."""
         del context
@@ -246,6 +258,7 @@ class ControlService(ControlServicer):
             warnings += await self.volumes.remove_anonymous(run)
         return control.RemoveResponse(id=object_id, name=name, warnings=warnings)
 
+    @override
     async def ScaleServices(
         self, request: control.ScaleServicesRequest, context: _Context
     ) -> control.ScaleServicesResponse:
@@ -254,16 +267,19 @@ class ControlService(ControlServicer):
         scaled, warnings = await self.objects.scale(request)
         return control.ScaleServicesResponse(services=[redacted(item).service for item in scaled], warnings=warnings)
 
+    @override
     async def PlanScale(self, request: control.ScaleServicesRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what `ScaleServices` would change, without writing anything."""
         await self._barrier(stale=is_stale(context))
         return await self.objects.plan_scale(request)
 
+    @override
     async def PlanUpdate(self, request: control.UpdateRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what `Update` would change, without writing anything."""
         await self._barrier(stale=is_stale(context))
         return await self.objects.plan_update(request)
 
+    @override
     async def PlanSetStackStopped(
         self, request: control.SetStackStoppedRequest, context: _Context
     ) -> control.PlanStackResponse:
@@ -271,16 +287,19 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return await self.stacks.plan_stop_or_start(request)
 
+    @override
     async def PlanNodeRemoval(self, request: control.RemoveRequest, context: _Context) -> control.NodeRemovalPlan:
         """Returns the data that would be lost by removing a node, without removing it."""
         await self._barrier(stale=is_stale(context))
         return self.objects.plan_node_removal(request)
 
+    @override
     async def PlanOperation(self, request: control.TransferVolumeRequest, context: _Context) -> control.OperationPlan:
         """Returns what a move, restore or failover of a volume would do, without changing anything."""
         del context
         return await self.transfers.preview(request.start)
 
+    @override
     async def ListOperations(
         self, request: control.ListOperationsRequest, context: _Context
     ) -> control.ListOperationsResponse:
@@ -289,28 +308,33 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return control.ListOperationsResponse(operations=visible_operations(self._store))
 
+    @override
     async def FollowOperation(self, request: control.OperationRequest, context: _Context) -> AsyncIterator[RelayOutput]:
         """Streams an operation's output until it ends."""
         del context
         async for output in self.transfers.runner.follow(request.id):
             yield output
 
+    @override
     async def CancelOperation(self, request: control.OperationRequest, context: _Context) -> Operation:
         """Cancels an operation."""
         del context
         return await self.transfers.runner.cancel(request.id)
 
+    @override
     async def Rebalance(self, request: control.RebalanceRequest, context: _Context) -> control.RebalanceResponse:
         """Rebalances the replicas of services over the nodes."""
         del context
         return await rebalance(self._store, request)
 
+    @override
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
         """Streams the current objects that match the request, and then every change to them."""
         await self._barrier(stale=request.stale or is_stale(context))
         async for event in watch(self._store, request):
             yield event
 
+    @override
     async def WatchServiceStatus(
         self, request: control.ServiceStatusRequest, context: _Context
     ) -> AsyncIterator[control.ServiceStatusReport]:
@@ -320,6 +344,7 @@ class ControlService(ControlServicer):
             async for report in reports:
                 yield report
 
+    @override
     async def Events(self, request: control.EventsRequest, context: _Context) -> AsyncIterator[control.ClusterEvent]:
         """Streams the cluster's past and new events in human-readable form."""
         await self._barrier(stale=is_stale(context) or bool(request.until_position))
@@ -328,6 +353,7 @@ class ControlService(ControlServicer):
                 event.ClearField("swarm_events")
             yield event
 
+    @override
     async def ObjectEvents(
         self, request: control.ObjectEventsRequest, context: _Context
     ) -> AsyncIterator[control.ObjectEvent]:
@@ -338,10 +364,12 @@ class ControlService(ControlServicer):
 
     # ---- cluster -------------------------------------------------------------------------------------
 
+    @override
     async def ClusterInfo(self, request: control.ClusterInfoRequest, context: _Context) -> control.ClusterInfoResponse:
         """Returns the status of the cluster."""
         return await self.cluster.info(stale=is_stale(context), all_managers=request.all_managers)
 
+    @override
     async def ClusterStatus(
         self, request: control.ClusterStatusRequest, context: _Context
     ) -> control.ClusterStatusResponse:
@@ -354,11 +382,13 @@ class ControlService(ControlServicer):
             info = await self.cluster.info(stale=stale)
         return await cluster_status(self._store, self.events, info, request.stack)
 
+    @override
     async def AuditLog(self, request: control.AuditLogRequest, context: _Context) -> control.AuditLogResponse:
         """Returns a page of audit records."""
         del context
         return await self._audit.page(request)
 
+    @override
     async def ReportRefusal(
         self, request: control.ReportRefusalRequest, context: _Context
     ) -> control.ReportRefusalResponse:
@@ -373,6 +403,7 @@ class ControlService(ControlServicer):
         )
         return control.ReportRefusalResponse()
 
+    @override
     async def Backup(self, request: control.BackupRequest, context: _Context) -> AsyncIterator[control.BackupPart]:
         """Streams a consistent snapshot of the cluster's state."""
         del request
@@ -380,6 +411,7 @@ class ControlService(ControlServicer):
         async for part in self.cluster.backup():
             yield part
 
+    @override
     async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
         """Returns the cluster's unlock key.
 
@@ -389,6 +421,7 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return control.UnlockKeyResponse(unlock_key=format_key(current_key(self._store.all(Cluster))))
 
+    @override
     async def WaitSealed(self, request: control.WaitSealedRequest, context: _Context) -> control.WaitSealedResponse:
         """Waits until this manager has encrypted its key file with the cluster's current unlock key."""
         del request
@@ -396,11 +429,13 @@ class ControlService(ControlServicer):
         await self._autolock.wait_encrypted()
         return control.WaitSealedResponse()
 
+    @override
     async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
         """Rotates the unlock key, or turns autolock on or off."""
         del context
         return await self._autolock.change(request.action)
 
+    @override
     async def Migrate(self, request: control.MigrateRequest, context: _Context) -> control.MigrateResponse:
         """Moves the cluster's state to another datastore, such as from the embedded one to etcd."""
         del context
@@ -408,12 +443,14 @@ class ControlService(ControlServicer):
 
     # ---- teams ---------------------------------------------------------------------------------------
 
+    @override
     async def SetTeam(self, request: control.SetTeamRequest, context: _Context) -> control.TeamChange:
         """Creates or changes a team."""
         del context
         with translate_errors(f"cannot set team {request.team.name}"):
             return await self._store.update(partial(set_team, request), reason="set team", in_thread=True)
 
+    @override
     async def ListTeams(self, request: control.ListTeamsRequest, context: _Context) -> control.ListTeamsResponse:
         """Lists the teams that the caller may see."""
         del request
@@ -421,6 +458,7 @@ class ControlService(ControlServicer):
         teams = await in_thread(self._store, partial(list_teams, self._store, current_call().caller))
         return control.ListTeamsResponse(teams=teams)
 
+    @override
     async def RemoveTeam(self, request: control.RemoveTeamRequest, context: _Context) -> control.TeamChange:
         """Removes a team."""
         del context
@@ -429,18 +467,21 @@ class ControlService(ControlServicer):
 
     # ---- registry logins -----------------------------------------------------------------------------
 
+    @override
     async def SetLogin(self, request: control.SetLoginRequest, context: _Context) -> control.SetLoginResponse:
         """Stores a registry login for the whole cluster."""
         del context
         await set_login(self._store, request.login)
         return control.SetLoginResponse()
 
+    @override
     async def ListLogins(self, request: control.ListLoginsRequest, context: _Context) -> control.ListLoginsResponse:
         """Lists the registry logins that the caller may see, without their credentials."""
         del request
         await self._barrier(stale=is_stale(context))
         return control.ListLoginsResponse(logins=list_logins(self._store))
 
+    @override
     async def RemoveLogin(self, request: control.RemoveLoginRequest, context: _Context) -> control.RemoveLoginResponse:
         """Removes a registry login."""
         del context
@@ -449,12 +490,14 @@ class ControlService(ControlServicer):
 
     # ---- certificates of routes ----------------------------------------------------------------------
 
+    @override
     async def SetDnsZone(self, request: control.SetDnsZoneRequest, context: _Context) -> control.SetDnsZoneResponse:
         """Adds or replaces a DNS zone that is used for ACME challenges."""
         del context
         await set_zone(self._store, self._issuer.dns, request)
         return control.SetDnsZoneResponse()
 
+    @override
     async def ListDnsZones(
         self, request: control.ListDnsZonesRequest, context: _Context
     ) -> control.ListDnsZonesResponse:
@@ -463,6 +506,7 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return control.ListDnsZonesResponse(zones=list_zones(self._store))
 
+    @override
     async def RemoveDnsZone(
         self, request: control.RemoveDnsZoneRequest, context: _Context
     ) -> control.RemoveDnsZoneResponse:
@@ -471,6 +515,7 @@ class ControlService(ControlServicer):
         await remove_zone(self._store, request)
         return control.RemoveDnsZoneResponse()
 
+    @override
     async def SetExternalAccount(
         self, request: control.SetExternalAccountRequest, context: _Context
     ) -> control.SetExternalAccountResponse:
@@ -481,22 +526,26 @@ class ControlService(ControlServicer):
 
     # ---- notifications -------------------------------------------------------------------------------
 
+    @override
     async def AddReceiver(self, request: control.AddReceiverRequest, context: _Context) -> _Receivers:
         """Adds a receiver of notifications, such as a webhook."""
         del context
         return _Receivers(receivers=[await self.receivers.add(request)])
 
+    @override
     async def ListReceivers(self, request: control.ListReceiversRequest, context: _Context) -> _Receivers:
         """Lists the receivers of notifications, with the results of their last deliveries."""
         del request
         await self._barrier(stale=is_stale(context))
         return _Receivers(receivers=self.receivers.described())
 
+    @override
     async def RemoveReceiver(self, request: control.ReceiverRequest, context: _Context) -> _Receivers:
         """Removes a receiver of notifications."""
         del context
         return _Receivers(receivers=[await self.receivers.remove(request.name)])
 
+    @override
     async def TestReceivers(self, request: control.ReceiverRequest, context: _Context) -> _Receivers:
         """Sends a test notification to one receiver or to all of them."""
         await self._barrier(stale=is_stale(context))
@@ -504,11 +553,13 @@ class ControlService(ControlServicer):
 
     # ---- backups -------------------------------------------------------------------------------------
 
+    @override
     async def SetBackupTarget(self, request: backups_pb2.SetBackupTargetRequest, context: _Context) -> _Target:
         """Sets or removes the backup target, the storage outside the cluster that receives its backups."""
         del context
         return await self.backups.target.set(request)
 
+    @override
     async def GetBackupTarget(self, request: backups_pb2.GetBackupTargetRequest, context: _Context) -> _Target:
         """Returns the backup target's URL, and the recovery key if `with_key` is set.
 
@@ -518,6 +569,7 @@ class ControlService(ControlServicer):
         settings = settings_of(self._store) or backups_pb2.BackupSettings()
         return _Target(url=settings.target.url, recovery_key=settings.recovery_key if request.with_key else "")
 
+    @override
     async def ListBackups(
         self, request: backups_pb2.ListBackupsRequest, context: _Context
     ) -> backups_pb2.ListBackupsResponse:
@@ -525,18 +577,21 @@ class ControlService(ControlServicer):
         del context
         return await self.backups.list_backups(request.repository)
 
+    @override
     async def RunBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
         """Backs up the selected volumes and the cluster's state now, and streams the progress."""
         del context
         async for output in self.backups.run(request):
             yield output
 
+    @override
     async def CheckBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
         """Verifies the selected backup repositories, and streams the progress."""
         del context
         async for output in self.backups.check(request):
             yield output
 
+    @override
     async def ResumeBackups(
         self, request: backups_pb2.ResumeBackupsRequest, context: _Context
     ) -> backups_pb2.ResumeBackupsResponse:
@@ -546,6 +601,7 @@ class ControlService(ControlServicer):
 
     # ---- nodes ---------------------------------------------------------------------------------------
 
+    @override
     async def ListTraffic(self, request: control.ListTrafficRequest, context: _Context) -> control.ListTrafficResponse:
         """Returns request statistics for the routes, and the usage of autoscaled services, that the caller may see."""
         del context
@@ -561,29 +617,34 @@ class ControlService(ControlServicer):
         autoscaling = {service.id: reasons[service.id] for service in found if service.id in reasons}
         return control.ListTrafficResponse(routes=self._traffic.routes(found), autoscaling=autoscaling)
 
+    @override
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
         """Sends a non-streaming request to one node or to all ready nodes, and returns their answers."""
         del context
         return await call_nodes(self._store, self._calls, self.volumes, request)
 
+    @override
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
         """Streams the log lines of a stack, services or tasks."""
         del context
         async for lines in self._streams.logs(request):
             yield lines
 
+    @override
     async def Exec(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
         """Runs a command in a task. It also carries the copy, processes, pause and attach calls."""
         del request_iterator
         async for output in self._streams.exec(context):
             yield output
 
+    @override
     async def SendToNode(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
         """Relays an image operation, such as a load, import or build, and its data to a node."""
         del request_iterator
         async for output in self._streams.send_to_node(context):
             yield output
 
+    @override
     async def TransferVolume(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
         """Exports, imports, moves or restores a volume."""
         del request_iterator

@@ -1,10 +1,9 @@
 """Implements the CA service defined in ca.proto. Only the leader signs certificates for nodes and users."""
-# ruff: noqa: N802 - gRPC defines the method names
 
 import re
 import shlex
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 from orch_manager.ca import roots, users
 from orch_manager.ca.web_ui_sessions import WebUiSessionService, retain_sessions
@@ -73,6 +72,7 @@ class CAService(WebUiSessionService, CAServicer):
 
     # ---- roots ---------------------------------------------------------------------------------------
 
+    @override
     async def GetRootCertificate(
         self, request: ca.GetRootCertificateRequest, context: _Context
     ) -> ca.GetRootCertificateResponse:
@@ -92,6 +92,7 @@ class CAService(WebUiSessionService, CAServicer):
             _TOKEN_ADVICE,
         )
 
+    @override
     async def RotateRoot(self, request: ca.RotateRootRequest, context: _Context) -> ca.RootStatusResponse:
         """Starts a root CA rotation."""
         del request, context
@@ -107,6 +108,7 @@ class CAService(WebUiSessionService, CAServicer):
         _log.info("ca.rotation_started")
         return self._root_status()
 
+    @override
     async def RootStatus(self, request: ca.RootStatusRequest, context: _Context) -> ca.RootStatusResponse:
         """Returns the progress of root CA rotation."""
         del request, context
@@ -138,6 +140,7 @@ class CAService(WebUiSessionService, CAServicer):
 
     # ---- tokens --------------------------------------------------------------------------------------
 
+    @override
     async def JoinTokens(self, request: ca.JoinTokensRequest, context: _Context) -> ca.JoinTokensResponse:
         """Returns the join tokens, rotating them first if requested."""
         del context
@@ -180,6 +183,7 @@ class CAService(WebUiSessionService, CAServicer):
 
     # ---- nodes ---------------------------------------------------------------------------------------
 
+    @override
     async def PrepareJoin(self, request: ca.PrepareJoinRequest, context: _Context) -> ca.PrepareJoinResponse:
         """Tells a host with a valid join token the managers' addresses, and from where its call has arrived."""
         del context
@@ -194,6 +198,7 @@ class CAService(WebUiSessionService, CAServicer):
             caller_address=_ip_address_of(current_call().caller),
         )
 
+    @override
     async def IssueNodeCertificate(
         self, request: ca.IssueNodeCertificateRequest, context: _Context
     ) -> ca.IssueNodeCertificateResponse:
@@ -302,6 +307,7 @@ class CAService(WebUiSessionService, CAServicer):
             raise Unauthenticated(what, f"node {caller.id} was removed from the cluster", "join it again with a token")
         return transaction.edit(Node, caller.id)
 
+    @override
     async def IssueServerCertificate(
         self, request: ca.IssueServerCertificateRequest, context: _Context
     ) -> ca.IssueServerCertificateResponse:
@@ -320,6 +326,7 @@ class CAService(WebUiSessionService, CAServicer):
 
     # ---- users ---------------------------------------------------------------------------------------
 
+    @override
     async def IssueUserCertificate(
         self, request: ca.IssueUserCertificateRequest, context: _Context
     ) -> ca.IssueUserCertificateResponse:
@@ -372,11 +379,13 @@ class CAService(WebUiSessionService, CAServicer):
         with translate_errors(what):
             return await self._store.update(write, reason="issue a user's certificate")
 
+    @override
     async def ListUsers(self, request: ca.ListUsersRequest, context: _Context) -> ca.ListUsersResponse:
         """Returns the users who have a valid certificate."""
         del request, context
         return ca.ListUsersResponse(users=sorted(self._cluster(self._store).users, key=lambda user: user.name))
 
+    @override
     async def RemoveUser(self, request: ca.RemoveUserRequest, context: _Context) -> ca.RemoveUserResponse:
         """Removes a user, which revokes all of the user's certificates and ends the user's web UI sessions."""
         del context

@@ -6,7 +6,7 @@ original caller and the decoded request.
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Any
+from typing import Any, override
 
 import grpc
 import grpc.aio
@@ -37,6 +37,7 @@ class ForwardingInterceptor(Interceptor):
         self._forwarder = forwarder
         self._leader_check = leader_check
 
+    @override
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],

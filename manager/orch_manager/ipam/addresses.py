@@ -8,6 +8,7 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import override
 
 from orch_model.network.host_routes import Subnet
 from orch_proto.types_pb2 import IpamPool
@@ -201,6 +202,7 @@ class NetworkAllocations:
     def __init__(self, pools: Iterable[IpamPool]) -> None:
         self._allocations = [SubnetAllocations(pool) for pool in pools]
 
+    @override
     def __str__(self) -> str:
         return " or ".join(str(allocations.subnet) for allocations in self._allocations)
 

@@ -1,9 +1,7 @@
 """Serves the `orch.v1.Raft` API: membership calls for both datastores, and replication for the embedded datastore."""
 
-# ruff: noqa: N802 -- gRPC names the methods
-
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Final
+from typing import Any, Final, override
 
 from orch_consensus.datastore import Member, MembershipAction, Suffrage
 from orch_consensus.errors import MembershipError
@@ -69,11 +67,13 @@ class MembershipHandler(RaftServicer):
 
     # ---- replication ---------------------------------------------------------------------------------
 
+    @override
     async def Stream(self, request_iterator: Any, context: _Context) -> AsyncIterator[raft.RaftStreamAck]:
         """Receives Raft messages from one peer."""
         async for ack in self._require_replication().Stream(request_iterator, context):
             yield ack
 
+    @override
     async def Snapshot(self, request_iterator: Any, context: _Context) -> raft.RaftSnapshotAck:
         """Receives a snapshot from the leader."""
         return await self._require_replication().Snapshot(request_iterator, context)
@@ -85,6 +85,7 @@ class MembershipHandler(RaftServicer):
 
     # ---- join ----------------------------------------------------------------------------------------
 
+    @override
     async def GetDatastore(self, request: raft.GetDatastoreRequest, context: _Context) -> raft.GetDatastoreResponse:
         """Tells a joining manager which datastore the cluster uses.
 
@@ -105,6 +106,7 @@ class MembershipHandler(RaftServicer):
             return raft.GetDatastoreResponse()
         return raft.GetDatastoreResponse(access=access, unlock_key=current_key(self._store.all(Cluster)))
 
+    @override
     async def Join(self, request: raft.RaftJoinRequest, context: _Context) -> raft.RaftJoinResponse:
         """Adds a manager to the Raft group as a learner, or updates the address of an existing member.
 
@@ -180,6 +182,7 @@ class MembershipHandler(RaftServicer):
                 "check --advertise-addr, and that the firewall lets managers reach each other",
             ) from error
 
+    @override
     async def Probe(self, request: raft.RaftProbeRequest, context: _Context) -> raft.RaftProbeResponse:
         """Confirms that this manager has the requested member ID, even before it is a Raft member.
 

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 import grpc.aio
 
@@ -137,7 +137,8 @@ class Participant(MigrationServicer):
                         raise
                     raise NoAnswer("cannot reach it", error.details() or error.code().name) from error
 
-    async def Step(self, request: MigrationStep, context: Any) -> MigrationStatus:  # noqa: N802  # gRPC method name
+    @override
+    async def Step(self, request: MigrationStep, context: Any) -> MigrationStatus:  # gRPC method name
         """Runs a migration step on this manager, and returns its result with the member IDs that this manager knows.
 
         A request without a step only asks for those IDs, which show which datastore this manager uses.

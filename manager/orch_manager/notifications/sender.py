@@ -10,7 +10,7 @@ import logging
 import re
 import smtplib
 import sys
-from typing import Final
+from typing import Final, override
 
 import apprise
 import requests
@@ -45,6 +45,7 @@ class _Failures(logging.Handler):
 
     result = SendResult("the service did not accept the message")
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         error = sys.exception()
         if status := re.search(r"error=(\d{3})\b", record.getMessage()):

@@ -6,7 +6,7 @@ cluster's objects are in `object_metrics`.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Final, override
 
 from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client import Counter as CounterMetric
@@ -141,42 +141,51 @@ class RaftObserver(Observer):
     def __init__(self, metrics: ManagerMetrics) -> None:
         self._metrics = metrics
 
+    @override
     def committed(self, duration_s: float) -> None:
         """Records the latency of a commit."""
         self._metrics.commit_duration.observe(duration_s)
 
+    @override
     def synced(self, duration_s: float, entries: int, size_bytes: int) -> None:
         """Records the duration of an fsync of the Raft log, and the bytes written."""
         del entries
         self._metrics.fsync_duration.observe(duration_s)
         self._metrics.log_bytes.inc(size_bytes)
 
+    @override
     def snapshot_written(self, duration_s: float, size_bytes: int) -> None:
         """Records how long it took to write a Raft snapshot."""
         del size_bytes
         self._metrics.snapshot_duration.observe(duration_s)
 
+    @override
     def snapshot_failed(self) -> None:
         """Counts a Raft snapshot that could not be written."""
         self._metrics.snapshots_failed.inc()
 
+    @override
     def snapshot_sent(self, *, ok: bool) -> None:
         """Counts a Raft snapshot that was sent to another manager, by whether the transfer succeeded."""
         self._metrics.snapshots_sent.labels("ok" if ok else "failed").inc()
 
+    @override
     def snapshot_installed(self, duration_s: float) -> None:
         """Counts a Raft snapshot that this manager has received from the leader and installed."""
         del duration_s
         self._metrics.snapshots_installed.inc()
 
+    @override
     def election_started(self) -> None:
         """Counts a leader election that this manager has started."""
         self._metrics.elections.inc()
 
+    @override
     def loop_stalled(self, duration_s: float) -> None:
         """Records an event loop stall."""
         self._metrics.loop_stalls.observe(duration_s)
 
+    @override
     def proposal_failed(self, error_name: str) -> None:
         """Counts a failed write to the datastore, by the name of the error."""
         self._metrics.proposals_failed.labels(error_name).inc()

@@ -1,8 +1,7 @@
 """The gRPC service that agents call to open relays and to obtain images and credentials."""
-# ruff: noqa: N802 - gRPC defines the method names
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from typing import Any, override
 
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
@@ -66,16 +65,19 @@ class RelayService(RelayServicer):
         self._send_last_snapshots = send_last_snapshots
         self._bases = bases
 
+    @override
     async def Open(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
         """Connects an agent's stream to the waiting caller."""
         await self._broker.serve(request_iterator, context)
 
+    @override
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> AsyncIterator[FetchImagePart]:
         """Streams an image's archive to the calling node from another node that has the image."""
         del context
         async for part in self._delivery.fetch(request):
             yield part
 
+    @override
     async def WantedImages(self, request: WantedImagesRequest, context: Any) -> WantedImagesResponse:
         """Returns which of a node's images the cluster still uses, so that garbage collection keeps them."""
         del context
@@ -84,16 +86,19 @@ class RelayService(RelayServicer):
             await self._store.read_barrier()
         return await self._store.read_in_thread(str(current_call().caller), lambda: images_in_use(self._store, request))
 
+    @override
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:
         """Returns the cluster's registry credentials for a base image to the node that runs a build."""
         del context
         return build_credentials(self._store, self._permits, request)
 
+    @override
     async def BuildBase(self, request: BuildBaseRequest, context: Any) -> BuildBaseResponse:
         """Copies a build's base image, which is in no registry, from another node to the node that builds."""
         del context
         return await self._bases.supply(request)
 
+    @override
     async def HandOverVolumes(self, request: HandOverVolumesRequest, context: Any) -> HandOverVolumesResponse:
         """Sends the final snapshots of the volumes of a node that is shutting down to their standbys.
 
@@ -103,6 +108,7 @@ class RelayService(RelayServicer):
         current_call().require_node(request.node_id)
         return HandOverVolumesResponse(failures=await self._send_last_snapshots(request.node_id))
 
+    @override
     async def ReportNodeRefusal(self, request: NodeRefusal, context: Any) -> NodeRefusalResponse:
         """Writes an audit record for a request that a node has refused locally.
 

@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from dataclasses import asdict
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException
-from typing import Any, Final
+from typing import Any, Final, override
 
 import requests
 from acme import challenges, client, crypto_util, errors, messages
@@ -62,6 +62,7 @@ class _Network(client.ClientNetwork):
 
     retry_after_ms = 0
 
+    @override
     def post(self, *args: Any, **kwargs: Any) -> requests.Response:
         for _ in range(_NONCE_ATTEMPTS):
             try:

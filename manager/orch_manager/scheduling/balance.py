@@ -9,7 +9,7 @@ round cycles of negative cost, until no such cycle is left, gives a flow of mini
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 from orch_manager.scheduling.filters import Requirements, first_rejection
 from orch_manager.scheduling.nodes import NodeInfo, NodeSet
@@ -77,15 +77,18 @@ class _Share(_Arc):
     #: The net number of tasks that the plan moves onto this node. Negative if it moves tasks away.
     gain: int = 0
 
+    @override
     def cost(self, step: int) -> int:
         added_moves = step if 2 * self.gain + step > 0 else 0  # an arrival costs 1, and taking one back saves 1
         return _Arc.cost(self, step) + added_moves
 
+    @override
     def allows(self, step: int) -> bool:
         if step < 0:
             return self.gain > -len(self.movable)
         return self.gain < 0 or not self.group.rejection(self.info)
 
+    @override
     def push(self, step: int) -> None:
         """Adds (1) or removes (-1) one task on this node in the plan, reserving resources for an arriving task.
 

@@ -1,8 +1,7 @@
 """Implements the lookups that the authorisation interceptor needs, such as revocation checks, on a manager's store."""
-# ruff: noqa: D102 - `ServerPolicy` describes the methods
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 from orch_manager.authorization.lookup import find_for_audit
 from orch_manager.authorization.ownership import resolve_team
@@ -26,27 +25,35 @@ class ManagerPolicy(ServerPolicy):
         self._demoted = DemotedManagers(store)
         self._scope = TeamScope(store)
 
+    @override
     def is_removed(self, node_id: str) -> bool:
         return self._removed(node_id)
 
+    @override
     def is_demoted(self, node_id: str) -> bool:
         return self._demoted(node_id)
 
+    @override
     def check_certificate(self, caller: Caller) -> None:
         self._certificates.check(caller)
 
+    @override
     async def admit_certificate(self, caller: Caller) -> None:
         await self._certificates.admit(caller)
 
+    @override
     def resolve_team(self, caller: Caller) -> str:
         return resolve_team(self._store, caller)
 
+    @override
     def check_scope(self, caller: Caller, method: str, request: Any) -> None:
         self._scope(caller, method, request)
 
+    @override
     def find(self, kind: ObjectKind.ValueType, reference: str) -> Any:
         return find_for_audit(self._store, kind, reference)
 
+    @override
     async def run_lookups(self, function: Callable[[], None]) -> None:
         # A lookup by name may read every service and task, which is too slow for the event loop.
         await in_thread(self._store, function)

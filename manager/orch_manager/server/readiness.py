@@ -9,7 +9,7 @@ import contextlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 import grpc.aio
 
@@ -52,6 +52,7 @@ class StateRequired(Interceptor):
     def __init__(self, store: Store) -> None:
         self._store = store
 
+    @override
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],

@@ -5,6 +5,7 @@ record, so the tasks that have left are found in the task history.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import override
 
 from orch_manager.service_status.goals import Goal, Observed
 from orch_manager.service_status.pods import blocked_members
@@ -69,24 +70,29 @@ class DrainGoal(Goal):
         self._node_ids = frozenset(node_ids)
         self._leaving = leaving
 
+    @override
     def evaluate(self, observed: Observed) -> list[ServiceStatus]:
         """Returns the status of each service that must leave the drained nodes, ordered by name."""
         found = {name_of(service): self._status(service, observed) for service in observed.services}
         found |= blocked_members(observed.services, found)
         return list(found.values())
 
+    @override
     def monitor_period_ms(self, service: Service) -> int:
         """Returns how long a replacement without a health check must run. Its revision has been tried before."""
         return min(monitor_ms(service.spec.update), defaults.UPDATE_MONITOR_MS)
 
+    @override
     def concerns(self, task: Task) -> bool:
         """Returns whether a task is on a drained node."""
         return task.node_id in self._node_ids
 
+    @override
     def must_stop(self, task: Task) -> bool:
         """Returns whether a task is on a drained node, where stopping it is the purpose of the change."""
         return self.concerns(task)
 
+    @override
     def _status(self, service: Service, observed: Observed) -> ServiceStatus:
         tasks = observed.tasks[service.id]
         # A global service only has to stop, so its tasks on other nodes are not counted.

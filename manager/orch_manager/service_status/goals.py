@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import override
 
 from orch_manager.service_status.pods import apply_pods
 from orch_manager.service_status.rollout_progress import (
@@ -143,6 +144,7 @@ class Goal:
 class ScaleGoal(Goal):
     """The goal of scaling: services must reach their replica counts, even if a rollout is waiting or paused."""
 
+    @override
     def _status(self, service: Service, observed: Observed) -> ServiceStatus:
         is_held = has_fallback(service) and (is_waiting(service) or update_state(service) == UPDATE_STATE_PAUSED)
         desired = desired_tasks(service)
@@ -176,6 +178,7 @@ class RebalanceGoal(Goal):
         super().__init__(names, since_ms)
         self._task_ids = frozenset(task_ids)
 
+    @override
     def evaluate(self, observed: Observed) -> list[ServiceStatus]:
         """Returns the status of each service that has tasks to move, ordered by name."""
         found = {each.name: each for each in super().evaluate(observed)}

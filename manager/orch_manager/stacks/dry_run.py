@@ -6,7 +6,7 @@ has a node.
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, override
 
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
@@ -202,6 +202,7 @@ class _JobRollout(_Rollout):
         self._queue = deque(slot for slot in due if slot not in self._pending)
         self._batch = list(context.tasks)
 
+    @override
     def start_batch(self) -> list[Task]:
         """Completes the job's previous batch of tasks and starts the next. Returns all tasks that need a node."""
         for task in self._batch:

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from typing import override
 from weakref import WeakValueDictionary
 
 from orch_manager.store.changes import Event
@@ -32,11 +33,13 @@ class FrozenState(PendingState):
         self.index = index
         self._lock = lock
 
+    @override
     def get[T: StoreObject](self, kind: type[T], object_id: str) -> T | None:
         """Returns an object by ID, or None."""
         with self._lock:
             return super().get(kind, object_id)
 
+    @override
     def find[T: StoreObject](self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects of a kind that matched every index key at the frozen log index."""
         with self._lock:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Self
+from typing import Self, override
 
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import KINDS, Kind
@@ -66,6 +66,7 @@ class Watch(AsyncIterator[Event | Resync]):
         self._wake.set()
         self._feed.watches.discard(self)
 
+    @override
     async def __anext__(self) -> Event | Resync:
         if self._queue and len(self._queue) % EVENTS_PER_ITERATION == 0:
             await asyncio.sleep(0)

@@ -7,7 +7,7 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, closing, suppress
-from typing import Any, Final
+from typing import Any, Final, override
 
 import grpc
 
@@ -61,6 +61,7 @@ class UpgradeGate(Interceptor):
     def __init__(self, store: Store) -> None:
         self._store = store
 
+    @override
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
+from typing import override
 
 from orch_consensus.datastore import Role
 from orch_consensus.entries import Entry
@@ -73,6 +74,7 @@ class Refused:
     #: A human-readable clause, such as "it is not a member".
     detail: str = ""
 
+    @override
     def __str__(self) -> str:
         return f"{self.reason.value}: {self.detail}" if self.detail else self.reason.value
 

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import BinaryIO, cast, override
 from zlib import crc32
 
 from cryptography.exceptions import InvalidTag
@@ -72,9 +72,11 @@ class _ChunkWriter(io.RawIOBase):
         self._number = 0
         self.offset = offset
 
+    @override
     def writable(self) -> bool:
         return True
 
+    @override
     def write(self, data: bytes) -> int:  # type: ignore[override]  # the base class takes any buffer
         self._pending += data
         while len(self._pending) > self._chunk_bytes:
@@ -112,9 +114,11 @@ class _ChunkReader(io.RawIOBase):
         self._ready = memoryview(b"")
         self._ended = False
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]  # the base class takes any buffer
         while not self._ready and not self._ended:
             self._ready = memoryview(self.read_chunk())

@@ -11,7 +11,7 @@ import asyncio
 import struct
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, override
 from urllib.parse import unquote
 
 import grpc
@@ -66,7 +66,8 @@ class _PlainEncoder(hpack.Encoder):
     hpack's Huffman encoder takes quadratic time, and the client controls the length of some header values.
     """
 
-    def encode(self, headers: Any, huffman: bool = False) -> bytes:  # noqa: FBT001, FBT002 -- hpack's signature
+    @override
+    def encode(self, headers: Any, huffman: bool = False) -> bytes:
         return super().encode(headers, huffman)
 
 

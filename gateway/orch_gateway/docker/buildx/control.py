@@ -3,7 +3,7 @@
 import platform
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, override
 from weakref import WeakValueDictionary
 
 import grpc
@@ -86,6 +86,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
             f"{_BRIDGE}Return": _Method(self._return, buildkit.ReturnRequest),
         }
 
+    @override
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
         """Returns the handler for an incoming gRPC call.
 

@@ -4,6 +4,7 @@ import posixpath
 import stat
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, closing
+from typing import override
 
 from orch import Build, BuildListing, BuildSource, FailedPrecondition, InvalidArgument
 from orch_gateway.docker.buildx.options import LOCAL
@@ -54,6 +55,7 @@ class BuildxSource(BuildSource):
         for transfer in self._transfers.values():
             transfer.close()
 
+    @override
     async def dockerfile(self) -> tuple[str, str] | None:
         """Fetches the Dockerfile from buildx, and returns its name and text.
 
@@ -70,6 +72,7 @@ class BuildxSource(BuildSource):
         except ValueError as error:
             raise InvalidArgument(f"cannot build with {name}", *error.args) from error
 
+    @override
     async def listing(self, context: str, paths: Sequence[str] | None) -> BuildListing | None:
         """Lists the files of a build context on the client, and keeps the transfer open for `files`.
 
@@ -98,6 +101,7 @@ class BuildxSource(BuildSource):
         # change times, so another directory's file with the same size and mtime would pass as unchanged.
         return BuildListing(transfer.entries, "from buildx")
 
+    @override
     async def files(self, context: str, positions: Sequence[int]) -> AsyncGenerator[bytes]:
         """Yields the content of the files at `positions` in a context's listing, then ends the transfer."""
         with closing(self._transfers[context]) as transfer:
@@ -106,14 +110,17 @@ class BuildxSource(BuildSource):
                     yield chunk
         await self._progress.complete(context)
 
+    @override
     def archive(self) -> AsyncGenerator[bytes]:
         """Yields the context archive that the client reads from its standard input."""
         return self._session.upload(self._options["context"])
 
+    @override
     async def secret(self, name: str) -> bytes | None:
         """Returns a secret that was passed with ``--secret``, or None if there is no such secret."""
         return await self._session.secret(name)
 
+    @override
     async def login(self, registry: str) -> RegistryLogin | None:
         """Returns the client's ``docker login`` credentials for a registry, or None.
 
@@ -125,10 +132,12 @@ class BuildxSource(BuildSource):
             await self._progress.warn(str(error))
             return None
 
+    @override
     async def has_agent(self, name: str) -> bool:
         """Returns whether an SSH agent with this name was passed with ``--ssh``."""
         return await self._session.has_agent(name)
 
+    @override
     def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
         """Forwards requests to an SSH agent that was passed with ``--ssh``, and yields its replies."""
         return self._session.agent(name, requests)

@@ -8,7 +8,7 @@ import json
 from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Final
+from typing import Final, override
 
 from aiohttp import web
 
@@ -98,10 +98,12 @@ class _RequestSource(BuildSource):
         self._logins = {login.registry: login for login in build_logins(request)}
         self.has_credentials = bool(self._logins)
 
+    @override
     async def archive(self) -> AsyncGenerator[bytes]:
         async for chunk in self._body.iter_chunked(defaults.RELAY_CHUNK_BYTES):
             yield chunk
 
+    @override
     async def login(self, registry: str) -> RegistryLogin | None:
         return self._logins.get(registry)
 
