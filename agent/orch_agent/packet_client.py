@@ -23,7 +23,7 @@ RECONNECT_LAST_S = 1.0
 #: Linux rejects packets larger than the send buffer minus this many bytes (unix_dgram_sendmsg).
 _SEND_RESERVE_BYTES = 32
 
-JsonObject = dict[str, Any]
+type JsonObject = dict[str, Any]
 log = loggers.get("packets")
 
 

@@ -62,7 +62,7 @@ class ContainerRequest:
 
 
 #: Receives a task ID, and the action and attributes of a container event.
-EventSink = Callable[[str, str, Mapping[str, str]], None]
+type EventSink = Callable[[str, str, Mapping[str, str]], None]
 
 
 class Runtime:

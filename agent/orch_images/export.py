@@ -22,7 +22,7 @@ from orch_images.tar.writer import END_OF_ARCHIVE, encode_header, padding
 
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
 
-Write = Callable[[bytes], object]
+type Write = Callable[[bytes], object]
 
 
 class ArchiveWriter:

@@ -11,7 +11,7 @@ from pathlib import Path
 from orch_images.errors import DiskFull
 
 #: Returns the disk space in bytes that the files under each directory use, and blocks meanwhile.
-TreeMeter = Callable[[Sequence[Path]], list[int]]
+type TreeMeter = Callable[[Sequence[Path]], list[int]]
 #: Disk space that images must leave free, capped at 1% of the disk.
 RESERVE_BYTES = 512 * 1024 * 1024
 #: Unpacking checks free space again after writing this much.

@@ -10,7 +10,7 @@ from orch_images.limits import UnpackLimits
 from orch_images.model import ConfigDocument, HistoryEntry, ImageConfig, timestamp
 
 DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-ConfigEdit = Callable[[ImageConfig], ImageConfig]
+type ConfigEdit = Callable[[ImageConfig], ImageConfig]
 
 
 def import_rootfs(

@@ -8,7 +8,7 @@ from orch_kernel import process as kernel
 from orch_runtime.cgroups.interface import write_file
 
 #: One line of uid_map or gid_map: the first ID inside, the first ID outside, and the number of IDs.
-IdMap = tuple[int, int, int]
+type IdMap = tuple[int, int, int]
 
 
 def open_mapped_namespace(maps: tuple[IdMap, ...]) -> int:

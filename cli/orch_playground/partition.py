@@ -10,7 +10,7 @@ from orch_playground.delay_line import tap_name
 from orch_playground.layout import Layout
 
 #: The (source, destination) hostname pairs whose traffic is dropped.
-Cuts = frozenset[tuple[str, str]]
+type Cuts = frozenset[tuple[str, str]]
 
 _TABLE: Final = "faults"
 _USAGE: Final = (

@@ -23,7 +23,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import FailedPrecondition, NotFound
 
 #: `Stacks.diff`, which compares two releases of a stack.
-_Diff = Callable[[str, int, int], Awaitable[DiffStackResponse]]
+type _Diff = Callable[[str, int, int], Awaitable[DiffStackResponse]]
 
 
 async def wait_for_atomic_rollback(connection: Connection, deployment: Deployment, diff: _Diff) -> Deployment | None:

@@ -16,7 +16,7 @@ from orch_rpc.errors import rpc_errors
 #: The timeout of calls that contact the backup target. It is generous because the leader times out each step, and the
 #: leader's error says more than ours could.
 TARGET_TIMEOUT_S: Final = 600.0
-OnSaved = Callable[[SavedBackup], None] | None
+type OnSaved = Callable[[SavedBackup], None] | None
 
 
 class Backups:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from orch_proto.datastore_pb2 import DatastoreSpec
 
-FilePath = str | os.PathLike[str]
+type FilePath = str | os.PathLike[str]
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from orch_rpc.errors import Cancelled, Unavailable, from_call_error, rpc_errors
 _QUEUE_FRAMES: Final = 4
 _NODE_CALL_TIMEOUT_S: Final = 4 * 3600.0  # generous, because images can be large
 _FRAME_BYTES: Final = 256 * 1024
-_Start = ExecRequest | SendToNodeRequest | TransferVolumeRequest
+type _Start = ExecRequest | SendToNodeRequest | TransferVolumeRequest
 
 
 class NodeStream:

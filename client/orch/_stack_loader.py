@@ -23,7 +23,7 @@ from orch_rpc.errors import InvalidArgument, NotFound
 
 __all__ = ["check", "load", "load_edited", "name_of", "read_sources"]
 
-File = str | os.PathLike[str] | BinaryIO
+type File = str | os.PathLike[str] | BinaryIO
 _OWN_FILES: Final = ("stack.yml", "stack.yaml")
 _COMPOSE_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _DEFAULT_FILES: Final = (*_OWN_FILES, *_COMPOSE_FILES)

@@ -27,7 +27,7 @@ from orch_rpc.errors import InvalidArgument, NotFound, OrchError, rpc_errors
 from orch_support.clock import now_unix_ms
 
 #: A function that returns past events, given the options of `ClusterHandle.events`.
-_EventReader = Callable[..., Awaitable[list[ClusterEvent]]]
+type _EventReader = Callable[..., Awaitable[list[ClusterEvent]]]
 _EXPLAINED_EVENTS: Final = 200
 #: The timeout for reading the autoscaler's measurements from the leader.
 _USAGE_S: Final = 2.0

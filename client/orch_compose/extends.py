@@ -22,7 +22,7 @@ from orch_support.text import did_you_mean
 
 #: A function that loads and validates an extended file. It takes the file's path, and the source location and attribute
 #: path of the ``extends`` key that names the file. It returns None after reporting an error.
-Read = Callable[[str, Mark, str], MapNode | None]
+type Read = Callable[[str, Mark, str], MapNode | None]
 
 
 class _File(NamedTuple):

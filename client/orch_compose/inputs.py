@@ -17,7 +17,7 @@ from orch_proto.specs_pb2 import StackFile, StackSource
 
 #: A function that takes a path and a size limit, and returns at most ``limit + 1`` bytes of the file, or raises
 #: OSError.
-ReadFile = Callable[[str, int], bytes]
+type ReadFile = Callable[[str, int], bytes]
 
 
 def project_path(path: str, directory: str) -> str:

@@ -5,7 +5,7 @@ from typing import Any
 
 from orch_proto.types_pb2 import Meta
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 class InvalidDocumentError(Exception):

@@ -24,7 +24,7 @@ class JsonField:
     read: Callable[[Document, Any], None]
 
 
-FieldTable = tuple[JsonField, ...]
+type FieldTable = tuple[JsonField, ...]
 
 
 def write_fields(table: FieldTable, message: Any) -> Json:

@@ -21,7 +21,7 @@ _REPEATED_GROUP: Final = re.compile(r"\)[*+{]")
 _SPECIAL_GROUP: Final = re.compile(r"\(\?(?!i\)|:)")
 
 #: The filter keys that a list request accepts, each with its valid values. An empty sequence allows any value.
-FilterKeys = Mapping[str, Sequence[str]]
+type FilterKeys = Mapping[str, Sequence[str]]
 
 
 class InvalidFilterError(ExplainedError):

@@ -14,7 +14,7 @@ from orch_proto.control_pb2 import ClusterEvent, ObjectEvent
 from orch_proto.objects_pb2 import Task
 
 #: A callback for an event about a node's image or volume. It takes the action, the object's ID and Docker's attributes.
-StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
+type StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
 #: The attribute of an event that holds the number of the stack's release. Events are stored with this key.
 RELEASE_ATTRIBUTE: Final = "version"

@@ -32,10 +32,10 @@ class AuditAction:
 
 
 #: A function that looks up a stored object by its kind and a reference (a name or ID), and returns it or None.
-Finder = Callable[[types.ObjectKind.ValueType, str], Any]
+type Finder = Callable[[types.ObjectKind.ValueType, str], Any]
 #: A function that turns a request, or the first message of a stream, into an `AuditAction`. The table in
 #: `method_access.py` names one for each method.
-Describer = Callable[[Any, Finder], AuditAction]
+type Describer = Callable[[Any, Finder], AuditAction]
 
 #: The maximum number of services or volumes that the description of one request lists by name.
 _MOST_NAMES: Final = 10

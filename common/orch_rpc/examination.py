@@ -13,7 +13,7 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Cluster, Network, Node
 from orch_rpc.errors import Unavailable
 
 #: Sends a call to the nodes with the given IDs, and returns their responses, including those that are errors.
-CallNodes = Callable[[Collection[str], NodeCall], Awaitable[Sequence[NodeResponse]]]
+type CallNodes = Callable[[Collection[str], NodeCall], Awaitable[Sequence[NodeResponse]]]
 
 
 async def examine(

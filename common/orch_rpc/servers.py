@@ -48,7 +48,7 @@ _SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
 )
 
 #: Called at the end of each call with the method, the name of its status code, and its duration in seconds.
-CallObserver = Callable[[str, str, float], None]
+type CallObserver = Callable[[str, str, float], None]
 
 
 def _ignore_call(_method: str, _code: str, _duration_s: float) -> None:

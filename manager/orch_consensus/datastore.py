@@ -17,9 +17,9 @@ from orch_consensus.errors import ExternalDatastoreError
 from orch_consensus.quorum import Quorum, majority
 
 #: Writes a consistent view of the state to a stream. Called once, in a worker thread.
-SnapshotWriter = Callable[[BinaryIO], None]
+type SnapshotWriter = Callable[[BinaryIO], None]
 #: Replaces the live state with the state read from a snapshot. Called once, on the event loop.
-SnapshotInstaller = Callable[[], None]
+type SnapshotInstaller = Callable[[], None]
 #: How far the term jumps ahead after a restore. This is far more than elections could ever add.
 TERMS_AHEAD = 1 << 20
 

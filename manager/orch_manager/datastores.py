@@ -26,7 +26,7 @@ from orch_raft.transport.service import RaftService
 from orch_rpc.authorization import current_call
 
 #: A function that creates the datastore, given the store's state machine and an observer.
-DatastoreFactory = Callable[[StateMachine, Observer], Datastore]
+type DatastoreFactory = Callable[[StateMachine, Observer], Datastore]
 
 
 def new_raft_id() -> int:

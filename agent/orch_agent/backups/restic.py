@@ -56,7 +56,7 @@ _PROGRESS_BYTES: Final = 64 * 1024
 #: restic would repeat such a request for up to 15 minutes.
 _LASTING: Final = (failures.FULL, failures.DENIED, failures.UNTRUSTED)
 _RETRIES_MAX: Final = 5
-OutputReader = Callable[[asyncio.StreamReader], Awaitable[None]]
+type OutputReader = Callable[[asyncio.StreamReader], Awaitable[None]]
 
 
 async def discard_output(output: asyncio.StreamReader) -> None:

@@ -24,7 +24,7 @@ from orch_support.state_files import write_file
 
 log = loggers.get("network")
 #: The host's addresses by interface name.
-Interfaces = Mapping[str, Sequence[str]]
+type Interfaces = Mapping[str, Sequence[str]]
 
 
 class JoinAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

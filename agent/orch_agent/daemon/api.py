@@ -29,7 +29,7 @@ from orch_rpc.addresses import parse_address
 from orch_rpc.backups import read_backup
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
-_Context = grpc.aio.ServicerContext[Any, Any]
+type _Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class NodeDaemon(Protocol):

@@ -28,7 +28,7 @@ from orch_rpc.errors import Internal, OrchError, from_call_error
 #: The timeout for erasing the state. It is the only operation that has one, because a node must always be able to leave
 #: its cluster.
 _ERASE_WAIT_S: Final = 120.0
-_Request = InitClusterRequest | RestoreClusterRequest
+type _Request = InitClusterRequest | RestoreClusterRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ _PROGRAMS: Final = {"ip": "iptables", "ip6": "ip6tables"}
 #: Only such names of tables and chains are written into commands.
 _PLAIN_NAME: Final = re.compile(r"[\w.-]+", re.ASCII)
 
-_Chains = Mapping[Hook, tuple[str, ...]]
+type _Chains = Mapping[Hook, tuple[str, ...]]
 
 
 def detect_firewalls(*, uses_mark: bool, data_path_address: str = "") -> list[Firewall]:

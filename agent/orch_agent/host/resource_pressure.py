@@ -32,7 +32,7 @@ _MARKED_CHANGE: Final = 2
 #: How often the biggest consumers of a resource under pressure are measured again while its usage is steady.
 _REFRESH_MINUTES: Final = 15
 #: Identifies a resource: its kind ("space", "inodes" or "memory") and, for a disk, its path.
-_Key = tuple[str, str]
+type _Key = tuple[str, str]
 
 
 class ResourcePressureMonitor:

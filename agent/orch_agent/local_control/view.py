@@ -28,7 +28,7 @@ from orch_rpc.authorization import current_call
 from orch_rpc.caller_categories import is_reader
 from orch_rpc.errors import Denial, InvalidArgument, NotFound, Unavailable
 
-LocalObject = Node | Network | Task
+type LocalObject = Node | Network | Task
 LOCAL_KINDS: Final = {
     types.OBJECT_KIND_NODE: "node",
     types.OBJECT_KIND_NETWORK: "network",

@@ -15,7 +15,7 @@ from orch_agent.logs.log_records import LogEntry
 from orch_proto import defaults
 
 #: An interruptible job: an iterator that yields log lines, and yields None at other points where it can be paused.
-Steps = Iterator[LogEntry | None]
+type Steps = Iterator[LogEntry | None]
 
 CHUNK_LINES: Final = 500
 _TIME_SLICE_S: Final = 0.02

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from orch_agent.packet_client import JsonObject
 from orch_network import protocol
 
-PortKey = tuple[str, str, int]
-Ports = dict[PortKey, protocol.PublishedPort]
+type PortKey = tuple[str, str, int]
+type Ports = dict[PortKey, protocol.PublishedPort]
 
 
 def key_fields(key: PortKey) -> JsonObject:

@@ -26,7 +26,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 #: The most tasks in one request. Neither process handles anything else during a request, including DNS queries.
 TASKS_PER_PATCH: Final = 100
 #: The changed rows by (network ID, task ID), as in `AssignmentDelta.endpoints`. None stands for a removed task.
-Rows = dict[tuple[str, str], EndpointRow | None]
+type Rows = dict[tuple[str, str], EndpointRow | None]
 
 
 class _View(NamedTuple):

@@ -19,7 +19,7 @@ RECONCILE_INTERVAL_S = 30.0
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104 -- the default for published ports
 UNPRIVILEGED = 1024
 #: A port forward of slirp4netns: the protocol, the host address and the port.
-Forward = tuple[str, str, int]
+type Forward = tuple[str, str, int]
 
 
 def desired_forwards(ports: Collection[PublishedPort]) -> frozenset[Forward]:

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, contextmanager
 from orch_proto.objects_pb2 import Task
 from orch_support.waiting import wait_until
 
-TaskFilter = Callable[[Task], bool]
+type TaskFilter = Callable[[Task], bool]
 
 
 class FreezeGate:

@@ -47,7 +47,7 @@ class _Holder(NamedTuple):
     released: asyncio.Event
 
 
-_Delete = Callable[[str, KeptContainer], None]
+type _Delete = Callable[[str, KeptContainer], None]
 
 
 class KeptContainers:

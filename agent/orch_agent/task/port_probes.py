@@ -14,7 +14,7 @@ from orch_agent.task.connections import describe_failure
 from orch_runtime.errors import EXHAUSTION_ERRNOS
 
 #: A function that connects to a given port of one task, and raises OSError on failure.
-Connector = Callable[[int], Awaitable[socket.socket]]
+type Connector = Callable[[int], Awaitable[socket.socket]]
 #: The number and size of the reads, which limit the work for a server that floods or trickles its response.
 _MAX_READS: Final = 32
 _READ_BYTES: Final = 4096

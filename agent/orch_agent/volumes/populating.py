@@ -24,7 +24,7 @@ _POPULATING = "populating"
 #: later copy from an image.
 _MOUNTED_EMPTY = "mounted-empty"
 #: Copies files from an image into the directory of a volume, and blocks meanwhile. It raises `RelayFailed`.
-FileCopier = Callable[[Path, PopulateDirectory], object]
+type FileCopier = Callable[[Path, PopulateDirectory], object]
 
 
 def helper_copier() -> FileCopier:

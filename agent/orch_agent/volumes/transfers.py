@@ -30,7 +30,7 @@ from orch_support.fair_share import FairPermits
 _EXIT_TIMEOUT_S: Final = 60.0
 #: A tar archive ends with two empty blocks.
 _END_MARKER_BYTES: Final = 1024
-_BackupReader = Callable[[BackupSource, Path, calls.Progress], Coroutine[None, None, calls.VolumeReport]]
+type _BackupReader = Callable[[BackupSource, Path, calls.Progress], Coroutine[None, None, calls.VolumeReport]]
 
 
 def _start(request: Pack | Unpack, client: str) -> AbstractAsyncContextManager[Helper]:

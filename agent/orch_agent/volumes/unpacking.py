@@ -48,7 +48,7 @@ _NODE_TYPES: Final = {
     TarEntryKind.CHARACTER_DEVICE: stat.S_IFCHR,
     TarEntryKind.BLOCK_DEVICE: stat.S_IFBLK,
 }
-_Parts = tuple[str, ...]
+type _Parts = tuple[str, ...]
 
 
 def unpack(

@@ -23,7 +23,7 @@ from orch_support.waiting import until_tick_s
 
 log = loggers.get("task")
 _RETRY_S = 10.0
-_Watches = dict[TaskController, LayerWatch]
+type _Watches = dict[TaskController, LayerWatch]
 
 
 async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:

@@ -18,7 +18,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
-_Slot = tuple[str, int]
+type _Slot = tuple[str, int]
 _RESTARTABLE_STATES = (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 _WITH_TARGET = restart.RestartDecision(
     restart=True, delay_ms=0, count=0, reason="the task of its main service was replaced"

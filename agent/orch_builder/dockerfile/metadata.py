@@ -23,7 +23,7 @@ _HEALTH_FLAGS = {
     "start-interval": "start_interval_s",
 }
 
-Fail = Callable[[str], DockerfileError]
+type Fail = Callable[[str], DockerfileError]
 
 
 def apply(
@@ -59,7 +59,7 @@ def check(instruction: Instruction, *, escape: str, fail: Fail) -> None:
         apply(ImageConfig(), instruction, {}, escape=escape, fail=fail)
 
 
-_Word = Callable[[str], str]
+type _Word = Callable[[str], str]
 
 
 def environment_of(config: ImageConfig) -> dict[str, str]:

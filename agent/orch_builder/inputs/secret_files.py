@@ -25,7 +25,7 @@ _PREFIX = "orch-tmp-"
 _TRY_LOCK = fcntl.LOCK_EX | fcntl.LOCK_NB
 
 #: Returns a secret by ID, or None if the client does not have it.
-FindSecret = Callable[[str], bytes | None]
+type FindSecret = Callable[[str], bytes | None]
 
 
 class SecretFiles:

@@ -188,7 +188,7 @@ def _follows(step: CachedStep, state: StageState) -> bool:
     return step.chain_id == digests.chain_ids((*state.diff_ids, step.diff_id))[-1]
 
 
-_Image = tuple[Mapping[str, CachedStep], Mapping[str, Descriptor]]
+type _Image = tuple[Mapping[str, CachedStep], Mapping[str, Descriptor]]
 
 
 def _read_images(client: RegistryClient, target: str, platform: str) -> list[_Image]:

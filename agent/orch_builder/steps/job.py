@@ -33,7 +33,7 @@ from orch_model.images.references import unambiguous
 
 #: Pulls an image, given its name and platform, or raises ImageError. Returns the name under which the image was stored,
 #: or None if that is the given name.
-FetchImage = Callable[[str, str], str | None]
+type FetchImage = Callable[[str, str], str | None]
 
 
 @dataclass(frozen=True, slots=True)

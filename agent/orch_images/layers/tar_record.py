@@ -33,7 +33,7 @@ _RAW_BYTES = 64 * 1024
 _GZIP_WINDOW = 31  # zlib: 15 bits, and a gzip header
 _LEVEL = 1  # headers are repetitive: level 9 saves only 20% more and is several times slower
 
-Write = Callable[[bytes], object]
+type Write = Callable[[bytes], object]
 
 
 class TarRecorder:

@@ -36,7 +36,7 @@ _INVALID_ENTRY = (errno.ENAMETOOLONG, errno.EINVAL, errno.ERANGE, errno.E2BIG, e
 _ZEROS = bytes(CHUNK_BYTES)
 _HOLE_BYTES_MIN = 4096
 
-_Parts = tuple[str, ...]
+type _Parts = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,7 @@ class Transfer:
     layer: str = ""
 
 
-OnTransfer = Callable[[Transfer], None]
+type OnTransfer = Callable[[Transfer], None]
 
 
 class Meter:

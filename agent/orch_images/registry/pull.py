@@ -33,7 +33,7 @@ from orch_model.images.platforms import ImagePlatform
 PARALLEL = 3
 Progress = Callable[[str], None]
 #: The entered context manager of a download, and its file.
-_OpenDownload = tuple[AbstractContextManager[BinaryIO], BinaryIO]
+type _OpenDownload = tuple[AbstractContextManager[BinaryIO], BinaryIO]
 
 
 def resolve(name: str, settings: Settings | None = None, login: Login | None = None) -> str:

@@ -30,7 +30,7 @@ from orch_network.protocol import PublishedPort, Service
 
 _SLOT_WORDS = tuple(map(slot_word, range(limits.SLOTS)))
 #: The packed address of the backend in each slot, or None for an unassigned slot.
-Owners = tuple[bytes | None, ...]
+type Owners = tuple[bytes | None, ...]
 _NO_OWNERS: Owners = (None,) * limits.SLOTS
 #: Maps the name of an nftables set to the affected elements before and after an update.
 Changes = dict[str, tuple[Mapping[bytes, bytes], Mapping[bytes, bytes]]]

@@ -23,7 +23,7 @@ _REPLY_RULE, _REPLY_TABLE = 100, 100
 #: The priority of the routing rule for replies to clients that connected through another node.
 _MESH_RULE = 101
 #: A list of repairs, each a pair of its kind and a description.
-Repairs = list[tuple[str, str]]
+type Repairs = list[tuple[str, str]]
 #: The number of table entries that `Routing.check_tables` handles in one step, which takes a few milliseconds.
 _ENTRIES_PER_STEP = 256
 

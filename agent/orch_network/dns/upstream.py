@@ -38,7 +38,7 @@ class Outcome(StrEnum):
 
 #: The callback for a forwarded query. It is called once, with the response (which carries the client's ID) or None, and
 #: with the outcome.
-Reply = Callable[[bytes | None, Outcome], None]
+type Reply = Callable[[bytes | None, Outcome], None]
 _REREAD_EVERY_S = 5.0
 _DNS_PORT = 53
 

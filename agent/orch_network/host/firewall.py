@@ -38,7 +38,7 @@ _ACTIONS = frozenset({"counter", "log", "immediate", "reject", "comment", "REJEC
 #: The matches of iptables that test neither an address nor a port.
 _BROAD_MATCHES = frozenset({"comment", "conntrack", "state"})
 
-_Rules = Sequence[Sequence[Expression]]
+type _Rules = Sequence[Sequence[Expression]]
 
 
 def filters_incoming(nftables: Nftables) -> bool:

@@ -23,7 +23,7 @@ from orch_network.datapath.rules.sets import (
 )
 
 #: The elements of several nftables sets, by set name and then by key.
-Elements = dict[str, dict[bytes, bytes]]
+type Elements = dict[str, dict[bytes, bytes]]
 
 
 class _Element(NamedTuple):

@@ -25,7 +25,7 @@ from typing import NamedTuple
 from orch_network.addresses import IPV4, IPV6, Family, format_address, parse_address
 
 #: Identifies a published port as (host_ip, protocol, number), like ``PublishedPort.key``.
-PortKey = tuple[str, str, int]
+type PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING, _UNCONNECTED = "0A", "07"
 _IP_FREEBIND = 15  # linux/in.h; it applies to IPv6 sockets too

@@ -39,9 +39,9 @@ from orch_network.server.controller import KIND_NETWORK, KIND_TASK, NetworkContr
 from orch_network.validation import check_network, read_task
 
 #: A list of repairs, each a pair of its kind and a description.
-Repairs = list[tuple[str, str]]
+type Repairs = list[tuple[str, str]]
 #: One step of a reconciliation pass. The router or task that it concerns may have been removed by the time it runs.
-Step = Callable[[], Repairs]
+type Step = Callable[[], Repairs]
 
 
 @dataclass(frozen=True, slots=True)

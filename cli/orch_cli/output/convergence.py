@@ -32,7 +32,7 @@ _UNSUCCESSFUL: Final = (
     ServiceConvergence.UNREACHABLE,
 )
 #: The image download that each service waits for, by service name.
-Transfers = Mapping[str, TaskTransfer]
+type Transfers = Mapping[str, TaskTransfer]
 _NO_TRANSFERS: Final[Transfers] = {}
 
 

@@ -16,9 +16,9 @@ from orch_proto.types_pb2 import DeviceRequest
 from orch_support.text import parse_boolean
 from orch_support.units import parse_duration_ms, parse_size_bytes
 
-JsonObject = dict[str, Any]
+type JsonObject = dict[str, Any]
 #: Maps each long-syntax key and its aliases to a field path and a parser.
-_Keys = Mapping[str, tuple[str, Callable[[str], Any]]]
+type _Keys = Mapping[str, tuple[str, Callable[[str], Any]]]
 _MIN_ID_PREFIX: Final = 6
 
 

@@ -16,7 +16,7 @@ from orch_rpc.errors import Cancelled, InvalidArgument
 
 Entry = list[str | int]
 #: The path and `stat` result of each parent directory of an entry, outermost first.
-_Parents = tuple[tuple[str, os.stat_result], ...]
+type _Parents = tuple[tuple[str, os.stat_result], ...]
 
 IGNORE_FILE = ".dockerignore"
 

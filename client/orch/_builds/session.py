@@ -19,7 +19,7 @@ from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, from_cal
 from orch_support.cancellation import first_error_group
 
 #: A callback for the progress events of a build. If it returns an awaitable, the build waits for the awaitable.
-OnEvent = Callable[[BuildEvent], object] | None
+type OnEvent = Callable[[BuildEvent], object] | None
 
 
 class WholeContextNeeded(FailedPrecondition):

@@ -28,7 +28,7 @@ _OUTCOME_WAIT_S: Final = 2.0
 #: The most entries that a request may have in `ImageBuildCall.bases`.
 _BASES_MAX: Final = 256
 #: A function that runs an encoded build request on a builder and returns the result.
-Transport = Callable[[dict[str, Any], BuildSource, OnEvent], Awaitable[BuildResult]]
+type Transport = Callable[[dict[str, Any], BuildSource, OnEvent], Awaitable[BuildResult]]
 
 
 class RelayLost(Unavailable):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 _CONNECT_TIMEOUT_S: Final = 5.0
 
-Metadata = tuple[tuple[str, str | bytes], ...]
+type Metadata = tuple[tuple[str, str | bytes], ...]
 
 
 class Connection:

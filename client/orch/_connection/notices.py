@@ -27,7 +27,7 @@ class Notice(NamedTuple):
 
 
 #: The type of the ``on_notice`` argument of `connect`.
-NoticeHandler = Callable[[Notice], object]
+type NoticeHandler = Callable[[Notice], object]
 
 
 def log_notice(notice: Notice) -> None:

@@ -31,7 +31,7 @@ class TransferProgress:
     operation_id: str = ""
 
 
-OnProgress = Callable[[TransferProgress], object] | None
+type OnProgress = Callable[[TransferProgress], object] | None
 
 
 async def outputs(

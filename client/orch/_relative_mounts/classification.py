@@ -16,7 +16,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_BIND, Mount
 _READABLE_LENGTH: Final = 40
 _HASH_SUFFIX: Final = re.compile(r"-[0-9a-f]{8}\Z")
 #: The mounts of some services, by the service's name and the path in the container.
-Mounts = Mapping[tuple[str, str], Mount]
+type Mounts = Mapping[tuple[str, str], Mount]
 
 
 @dataclass(frozen=True)

@@ -65,7 +65,7 @@ class MapNode:
         return self.key_marks.get(key, self.mark)
 
 
-Node = ScalarNode | ListNode | MapNode
+type Node = ScalarNode | ListNode | MapNode
 
 
 def is_null(node: Node | None) -> bool:

@@ -15,7 +15,7 @@ from orch_proto.specs_pb2 import Team
 
 ADMINISTRATORS: Final = ""
 #: All teams, by name. Use `get` to look up a team, because indexing a protobuf map adds an entry.
-TeamsByName = Mapping[str, Team]
+type TeamsByName = Mapping[str, Team]
 
 _TEAM_NAME: Final = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _NAME_LENGTH: Final = 63

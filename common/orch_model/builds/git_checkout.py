@@ -20,7 +20,7 @@ _SETTINGS = {"GIT_ALLOW_PROTOCOL": "http:https:git:ssh", "LC_ALL": "C"}
 #: the caller's repository.
 _REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_OBJECT_DIRECTORY", "GIT_COMMON_DIR")
 
-Run = Callable[..., subprocess.CompletedProcess[bytes]]
+type Run = Callable[..., subprocess.CompletedProcess[bytes]]
 
 
 class GitError(Exception):

@@ -7,7 +7,7 @@ from typing import Final
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
 
 #: Address, protocol and port. An empty address means all addresses; an interface name means that interface's addresses.
-HostPort = tuple[str, int, int]
+type HostPort = tuple[str, int, int]
 _ANY_IPV4, _ANY_IPV6, _NAMED = "0.0.0.0", "::", "<interface>"  # noqa: S104 - compared, not bound
 _INTERFACE: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,14}")
 

@@ -24,7 +24,7 @@ _OBJECTS: Final = {f"{kind.title()}Spec": kind for kind in ("service", "network"
 #: The limits of fields that gRPC defines, and that therefore cannot declare a limit in our options.
 _FOREIGN_LIMITS: Final = {"grpc.health.v1.HealthCheckRequest.service": named.NAME}
 #: Where a value is nested: (the place of its parent, the parent message, the field, the index in a list).
-_Place = tuple[Any, Any, Any, int | None]
+type _Place = tuple[Any, Any, Any, int | None]
 
 
 class Violation(NamedTuple):

@@ -105,7 +105,7 @@ class Choice(NamedTuple):
         return "" if value in self.values else f"has the unknown value {value}"
 
 
-Scalar = Number | Text | Name | Data | Choice
+type Scalar = Number | Text | Name | Data | Choice
 
 
 class Many(NamedTuple):
@@ -131,4 +131,4 @@ class Many(NamedTuple):
         return ""
 
 
-FieldLimit = Scalar | Many
+type FieldLimit = Scalar | Many

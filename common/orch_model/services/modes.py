@@ -10,7 +10,7 @@ from orch_proto.types_pb2 import UpdateConfig
 JOB_MODES = ("replicated_job", "global_job")
 
 #: A task's position in its service: a number starting at 1, or the node ID for a global service.
-Slot = int | str
+type Slot = int | str
 
 
 def slot_of(task: Task) -> Slot:

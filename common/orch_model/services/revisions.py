@@ -11,7 +11,7 @@ from orch_model.services.rollouts import forget_update, set_wait
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, WAIT_REASON_DATA, Revision, Service, Task
 
 #: A revision, or a service that represents its latest revision. Both types have `spec` and `spec_version`.
-AnyRevision = Service | Revision
+type AnyRevision = Service | Revision
 _SETTING_PATHS = [path for path, effect in effects.EFFECTS.items() if effect in effects.SETTINGS]
 
 

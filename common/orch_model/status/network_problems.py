@@ -25,9 +25,9 @@ _SMALL_PING_BYTES: Final = 96
 #: The subjects of the findings which show that traffic does not flow.
 _BLOCKED_SUBJECTS: Final = BETWEEN_NODES | {PORTS, PROXY, EGRESS, "unreachable-ports"}
 #: The host names at the two ends of a network path.
-NodePair = frozenset[str]
+type NodePair = frozenset[str]
 #: Builds the finding for all paths that fail in one particular way, given the nodes to blame.
-_Failure = Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]], Diagnosis]
+type _Failure = Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]], Diagnosis]
 
 
 def diagnose(examination: Examination) -> list[Diagnosis]:

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from orch_model.templates.syntax import FieldPath, Operand, Pipeline, TemplateAction, TemplateBody, TemplateError
 
-Functions = Mapping[str, Callable[..., Any]]
+type Functions = Mapping[str, Callable[..., Any]]
 #: The variables by name, including the dot.
-_Scope = ChainMap[str, Any]
+type _Scope = ChainMap[str, Any]
 
 
 def _and(*values: Any) -> Any:

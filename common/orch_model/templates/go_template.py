@@ -12,7 +12,7 @@ from orch_model.templates.evaluation import LOGIC, TemplateRenderer
 from orch_model.templates.syntax import FieldPath, Operand, Pipeline, TemplateAction, TemplateBody, parse_template
 
 #: Takes a kind ("fact", "label" or the name of a function) and a name, and returns the value.
-Lookup = Callable[[str, str], str]
+type Lookup = Callable[[str, str], str]
 
 _LABELS: Final = FieldPath(".", ["Service", "Labels"])
 _CACHED_CHARACTERS: Final = 1024

@@ -47,8 +47,8 @@ class FunctionCall(NamedTuple):
     arguments: list[Operand]
 
 
-Operand = FieldPath | str | float | None
-Pipeline = list[FunctionCall]
+type Operand = FieldPath | str | float | None
+type Pipeline = list[FunctionCall]
 
 
 class TemplateAction(NamedTuple):
@@ -65,7 +65,7 @@ class TemplateAction(NamedTuple):
 
 
 #: Literal text, actions, and blocks as lists of their branches.
-TemplateBody = list[str | TemplateAction | list[TemplateAction]]
+type TemplateBody = list[str | TemplateAction | list[TemplateAction]]
 
 
 def parse_template(text: str, check: Callable[[TemplateAction], None]) -> TemplateBody:

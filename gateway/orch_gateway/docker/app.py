@@ -62,7 +62,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
 )
 _log = loggers.get("gateway")
 
-Authenticate = Callable[[web.Request], Backend]
+type Authenticate = Callable[[web.Request], Backend]
 
 
 def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:

@@ -95,7 +95,7 @@ def require_role(principal: Principal, role: UserRole, action: str) -> None:
     raise PermissionDenied(f"{action} is denied", why, advice, denial=Denial.ROLE)
 
 
-Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
+type Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ _GROWTH_MS: Final = 300_000
 
 #: A function that reads figures. It takes the feed, an object's ID, the time span and the timeout for slow nodes, both
 #: in ms.
-_Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
+type _Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
 
 
 async def poll(

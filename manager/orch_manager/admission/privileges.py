@@ -20,7 +20,7 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import PolicyRefusal
 
 #: A service's new spec and the stored service that it replaces, or None for a new service.
-_Change = tuple[ServiceSpec, Service | None]
+type _Change = tuple[ServiceSpec, Service | None]
 
 
 def check_not_denied(

@@ -57,7 +57,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 #: A function that resolves a reference in a spec. It takes the kind (`Network`, `Secret` or `Config`), the ID (which
 #: may be empty) and the name. It returns the ID and name of the object that the service may use, or raises `OrchError`.
-FindReference = Callable[[Any, str, str], tuple[str, str]]
+type FindReference = Callable[[Any, str, str], tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)

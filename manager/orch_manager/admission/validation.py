@@ -57,7 +57,7 @@ from orch_proto.types_pb2 import (
 )
 
 #: An iterator of validation problems, each a sentence without a full stop.
-Problems = Iterator[str]
+type Problems = Iterator[str]
 #: Callers stop after this many problems. A hostile spec can have millions, and finding them would stall the leader.
 MAX_PROBLEMS: Final = 50
 

@@ -59,7 +59,7 @@ from orch_rpc.caller_categories import is_reader
 from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import Denial, Unavailable
 
-_Context = Any
+type _Context = Any
 _Receivers = control.ReceiversResponse
 _Target = backups_pb2.BackupTargetResponse
 

@@ -30,7 +30,7 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from orch_rpc.servers import END_OF_STREAM
 
-_Context = Any
+type _Context = Any
 
 
 class StreamApi:

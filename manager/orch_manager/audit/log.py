@@ -17,7 +17,7 @@ from orch_support import loggers
 _log = loggers.get("audit")
 #: The key of the rate limit: the caller and the method. The address is excluded so that anonymous callers cannot create
 #: unlimited keys.
-_Key = tuple[str, str]
+type _Key = tuple[str, str]
 
 
 class AuditLog:

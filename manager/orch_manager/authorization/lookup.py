@@ -29,7 +29,7 @@ _LIST_COMMANDS: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster":
 #: How many matches the error for an ambiguous reference names.
 _NAMED_MATCHES: Final = 5
 _HEX: Final = re.compile("[0-9a-f]+")
-_Filter = Callable[[StoreObject], bool]
+type _Filter = Callable[[StoreObject], bool]
 
 
 def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:

@@ -34,7 +34,7 @@ from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, NotFound, PermissionDenied
 from orch_rpc.method_access import Scope, cannot, method_named
 
-_NamesStack = (
+type _NamesStack = (
     control.DiffStackRequest
     | control.GetStackSourceRequest
     | control.SetStackStoppedRequest

@@ -45,7 +45,7 @@ from orch_rpc.tokens import parse_token, secrets_match
 from orch_support import loggers
 
 _log = loggers.get("ca")
-_Context = Any
+type _Context = Any
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}", re.ASCII)
 _PEM_END: Final = b"-----END CERTIFICATE-----"
 _TOKEN_ADVICE: Final = "print the current token on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- not a secret

@@ -26,7 +26,7 @@ class _Target(NamedTuple):
 
 
 #: The target of each route and published port, by its `route_name` or `port_name`.
-_Targets = dict[str, _Target]
+type _Targets = dict[str, _Target]
 
 
 def add_targets(

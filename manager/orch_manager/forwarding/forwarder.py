@@ -25,11 +25,11 @@ from orch_rpc.tls_failures import never_connected
 from orch_support import loggers
 
 _log = loggers.get("forwarding")
-_Context = Any
+type _Context = Any
 #: Serves a serialised request on this manager and returns the serialised response.
-LocalHandler = Callable[[bytes, _Context], Awaitable[bytes]]
+type LocalHandler = Callable[[bytes, _Context], Awaitable[bytes]]
 #: Serves serialised requests on this manager, and writes the serialised responses to the context.
-LocalStreamHandler = Callable[[AsyncIterator[bytes], _Context], Awaitable[None]]
+type LocalStreamHandler = Callable[[AsyncIterator[bytes], _Context], Awaitable[None]]
 #: A trailing metadata key that means the manager is not the leader and the call had no effect.
 NOT_LEADER_KEY: Final = "orch-not-leading"
 _NOT_FORWARDED: Final = "cannot forward the request to the leader"

@@ -20,7 +20,7 @@ from orch_rpc.callers import FORWARDED_CALLER_KEY
 from orch_rpc.method_access import Method, ServedBy, method_at
 from orch_rpc.servers import END_OF_STREAM, Interceptor, as_coroutine, with_behaviour
 
-_Context = Any
+type _Context = Any
 
 
 class ForwardingInterceptor(Interceptor):

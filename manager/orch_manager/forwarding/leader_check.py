@@ -13,7 +13,7 @@ from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.store.write_tracking import observed_writes
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
 
-_Handler = Callable[[Any, Any], Awaitable[Any]]
+type _Handler = Callable[[Any, Any], Awaitable[Any]]
 #: Errors that do not depend on the stored state.
 _STATELESS_ERRORS: Final = (Unavailable, OutcomeUnknown, Unauthenticated)
 

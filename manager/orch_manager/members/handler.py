@@ -32,7 +32,7 @@ from orch_rpc.errors import (
 )
 from orch_rpc.tls import ManagerChannels
 
-_Context = Any
+type _Context = Any
 _DIAL_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 
 

@@ -32,7 +32,7 @@ class _Trend(Enum):
 
 
 #: The debounce timers: since when, in Unix milliseconds, each concern (see `_concern`) has been in each trend.
-Timers = Mapping[tuple[str, _Trend], int]
+type Timers = Mapping[tuple[str, _Trend], int]
 
 
 @dataclass(frozen=True, slots=True)

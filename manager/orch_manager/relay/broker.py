@@ -33,7 +33,7 @@ _RELAYS_PER_NODE: Final = 4
 _OPEN_TIMEOUT_S: Final = defaults.NODE_STREAM_WAIT_MS / 1000
 _HELLO_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 _POLL_S: Final = 0.2
-_Context = Any
+type _Context = Any
 
 
 class Relay:

@@ -72,7 +72,7 @@ class Readiness:
 
 
 #: Looks up a service and the state of its slots by name. Returns None if it does not exist.
-ServiceLookup = Callable[[str], tuple[Service, Readiness] | None]
+type ServiceLookup = Callable[[str], tuple[Service, Readiness] | None]
 
 
 def obstacle(service: Service, find: ServiceLookup) -> Wait | None:

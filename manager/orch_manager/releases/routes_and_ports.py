@@ -47,7 +47,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, Route
 
 #: Identifies a route by its name, or a port by its address, protocol and number.
-_Key = str | HostPort
+type _Key = str | HostPort
 
 
 def _key_of(route_or_port: RouteOrPort) -> _Key:

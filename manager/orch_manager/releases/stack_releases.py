@@ -21,7 +21,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition, NotFound
 
 #: Returns a release as a rollback would restore it, with the current secrets and certificates that the rollback keeps.
-Restore = Callable[[StackRelease], StackRelease]
+type Restore = Callable[[StackRelease], StackRelease]
 
 
 def needed_ids(release: StackRelease) -> set[str]:

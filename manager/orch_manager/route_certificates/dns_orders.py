@@ -41,7 +41,7 @@ _SETTLE_S: Final = 5
 _DELETE_RETRY_MS: Final = 600_000
 #: A wait for the name servers is reported to the user only if it lasts longer than this.
 _QUIET_S: Final = 10
-_OnDelay = Callable[[str], Awaitable[None]]
+type _OnDelay = Callable[[str], Awaitable[None]]
 
 
 class _OrderError(Exception):

@@ -63,7 +63,7 @@ _FAULT_RETRY_MS: Final = 60_000
 _LONGEST_WAIT_S: Final = 30.0
 #: A function that edits a host's ACME record and the issuer's keys before the host is settled. Its third argument is
 #: the Unix time of the transaction.
-_Edit = Callable[[AcmeRecord, IssuerKeys, int], None]
+type _Edit = Callable[[AcmeRecord, IssuerKeys, int], None]
 
 
 class Issuer:

@@ -21,7 +21,7 @@ from orch_proto.objects_pb2 import Task
 _WEIGHT: Final = 1 << 40
 #: A vertex of the flow graph: a service's ID followed by values of its spread preferences, a `_node_vertex`, or the
 #: sink.
-_Vertex = tuple[str, ...]
+type _Vertex = tuple[str, ...]
 _SINK: Final[_Vertex] = ()
 
 

@@ -67,7 +67,7 @@ class PlacementResult:
 
 #: A node's rank for a task, where the lowest is the best: (whether the revision keeps failing there, its tasks of the
 #: service, all its tasks, node ID).
-_Rank = tuple[bool, int, int, str]
+type _Rank = tuple[bool, int, int, str]
 
 
 def _rank(requirements: Requirements, info: NodeInfo, now_ms: int) -> _Rank:

@@ -38,7 +38,7 @@ _log = loggers.get("manager")
 #: How many times to poll, 1 ms apart, for the dispatcher to start.
 _SETTLE_POLLS: Final = 200
 #: A background service of the leader, such as membership reconciliation. It runs until it is cancelled.
-LeaderService = Callable[[], Coroutine[Any, Any, None]]
+type LeaderService = Callable[[], Coroutine[Any, Any, None]]
 #: The old names of the control loops that were renamed since 0.2.0. The metric label ``stage`` keeps these values.
 _STAGE_LABELS = {
     "error rate analyzer": "request judge",

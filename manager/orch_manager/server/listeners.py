@@ -26,7 +26,7 @@ _log = loggers.get("manager")
 SOCKET_NAME: Final = "manager.sock"
 _STOP_GRACE_S: Final = 0.5
 #: Adds servicers to a server.
-AddServicers = Callable[[grpc.aio.Server], None]
+type AddServicers = Callable[[grpc.aio.Server], None]
 
 
 @dataclass(frozen=True, slots=True)

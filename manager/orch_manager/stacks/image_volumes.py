@@ -18,7 +18,7 @@ from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import OrchError
 
-_Credentials = Callable[[str], RegistryLogin | None]
+type _Credentials = Callable[[str], RegistryLogin | None]
 
 
 def images_to_read(reader: StoreReader, specs: Sequence[ServiceSpec], pins: Mapping[str, Pin]) -> dict[str, str]:

@@ -14,7 +14,7 @@ from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Secret, Service, Stack, StackRelease
 from orch_proto.types_pb2 import AccessRules, SecretReference, SecretVariable
 
-_Use = SecretReference | SecretVariable
+type _Use = SecretReference | SecretVariable
 
 
 def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, keep_secrets: bool) -> StackRelease:

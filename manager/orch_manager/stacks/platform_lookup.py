@@ -20,7 +20,7 @@ from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import OrchError
 
-_Credentials = Callable[[str], RegistryLogin | None]
+type _Credentials = Callable[[str], RegistryLogin | None]
 _WAIT_S = defaults.IMAGE_PLATFORMS_WAIT_MS / 1000
 
 

@@ -25,7 +25,7 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
 #: The paths in the ``VOLUME`` instructions of images, by pinned digest. An image that is missing could not be read.
 #: A plan also has those of the images that are yet to be built, by name.
-ImageVolumes = Mapping[str, Sequence[str]]
+type ImageVolumes = Mapping[str, Sequence[str]]
 
 
 def infer_update_settings(

@@ -13,7 +13,7 @@ from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import Platform
 
 #: The platforms of one image. Empty if they are unknown.
-Platforms = tuple[ImagePlatform, ...]
+type Platforms = tuple[ImagePlatform, ...]
 _NAME_CHARACTERS = 32
 
 

@@ -143,7 +143,7 @@ def redacted(item: StoreObject) -> Object:
 
 # ---- filters -----------------------------------------------------------------------------------------
 
-Predicate = Callable[[StoreObject], bool]
+type Predicate = Callable[[StoreObject], bool]
 #: The filters that take true or false, each with the field that it tests.
 _FLAGS: Final = {"removing": "pending_delete", RECONCILE_ERROR_FILTER: "reconcile_error"}
 

@@ -27,7 +27,7 @@ _log = loggers.get("loops")
 _MARKED_KINDS: Final = (Cluster, Node, Stack, Service, Network)
 _MESSAGE_CHARACTERS: Final = 200
 #: A unit of work: a stage, such as "scheduler", and the object that it works on. None stands for all work of the stage.
-Work = tuple[str, StoreObject | None]
+type Work = tuple[str, StoreObject | None]
 
 
 @dataclass(slots=True)

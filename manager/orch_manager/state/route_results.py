@@ -13,7 +13,7 @@ from orch_proto.dispatcher_pb2 import RouteCounts
 from orch_proto.objects_pb2 import FailingRoute
 
 #: A host and a path.
-HostAndPath = tuple[str, str]
+type HostAndPath = tuple[str, str]
 
 
 @dataclass(slots=True)

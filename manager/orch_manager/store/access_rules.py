@@ -33,7 +33,7 @@ from orch_proto.objects_pb2 import HostAccessRules, Service
 from orch_proto.types_pb2 import AccessRules, Route
 
 #: Access rules by host name. None means that the host is open to everybody.
-AccessRulesByHost = Mapping[str, HostAccessRules | None]
+type AccessRulesByHost = Mapping[str, HostAccessRules | None]
 
 
 def claimed_hosts(service: Service) -> set[str]:

@@ -21,7 +21,7 @@ from orch_proto.specs_pb2 import TaskSpec, Team
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 
 #: The objects that have a name of their own.
-Named = Stack | Service | Network | Secret | Config | Volume
+type Named = Stack | Service | Network | Secret | Config | Volume
 _SERVICE_NAME: Final = re.compile(r"\{\{\s*\.Service\.Name\s*\}\}")
 _MEMBER_KINDS: Final[tuple[type[Service | Network | Secret | Config | Volume], ...]] = (
     Service,

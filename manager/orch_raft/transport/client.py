@@ -22,7 +22,7 @@ from orch_support import loggers
 
 _log = loggers.get("raft")
 #: Opens a channel to `host:port`, which the transport later closes. May raise OrchError.
-ChannelFactory = Callable[[str], grpc.aio.Channel]
+type ChannelFactory = Callable[[str], grpc.aio.Channel]
 #: How long the stream to a removed member stays open, so that it can be notified of its removal.
 _REMOVAL_GRACE_S = 5.0
 _CHUNK_TIMEOUT_S = defaults.RAFT_CHUNK_TIMEOUT_MS / 1000

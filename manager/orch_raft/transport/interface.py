@@ -9,7 +9,7 @@ from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
 
 #: Opens the latest snapshot and pins it until the context exits. May raise StorageError or OSError.
-SnapshotOpener = Callable[[], AbstractContextManager[tuple[SnapshotMeta, BinaryIO]]]
+type SnapshotOpener = Callable[[], AbstractContextManager[tuple[SnapshotMeta, BinaryIO]]]
 
 
 class Receiver(Protocol):

@@ -2,7 +2,7 @@
 
 from typing import Final, Literal, NamedTuple
 
-Unit = Literal["", "ms", "s", "bytes", "count", "ratio", "prefix length", "port", "ticks", "nano CPUs", "%"]
+type Unit = Literal["", "ms", "s", "bytes", "count", "ratio", "prefix length", "port", "ticks", "nano CPUs", "%"]
 Kind = Literal["default", "limit"]
 
 MIB: Final = 1024 * 1024

@@ -24,7 +24,7 @@ _KEYS = {
 _SHARING = ("shared", "private", "locked")
 MOUNTS_MAX = 50
 
-Fail = Callable[[str], DockerfileError]
+type Fail = Callable[[str], DockerfileError]
 
 
 @dataclass(frozen=True, slots=True)

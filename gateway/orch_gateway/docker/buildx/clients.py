@@ -21,7 +21,7 @@ from orch_rpc.callers import share_of
 
 #: The redundant requests that an old buildx may make after its build has pushed an image. Each key is the action
 #: (``push`` or ``inspect``) and the image name with its tag. The value is the time of the build's push, in Unix ms.
-Repeats = dict[tuple[str, str], int]
+type Repeats = dict[tuple[str, str], int]
 
 
 class BuildxClient:

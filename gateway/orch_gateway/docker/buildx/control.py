@@ -47,7 +47,7 @@ _HOST_GATEWAY_LABEL: Final = "org.mobyproject.buildkit.worker.moby.host-gateway-
 _CACHE_RECORD: Final = "orch-build"
 _ERROR_CHARACTERS: Final = 4000
 
-_Context = grpc.aio.ServicerContext[bytes, Any]
+type _Context = grpc.aio.ServicerContext[bytes, Any]
 
 
 @dataclass(frozen=True, slots=True)

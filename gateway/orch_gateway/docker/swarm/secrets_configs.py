@@ -16,7 +16,7 @@ from orch_model.templates import files
 from orch_proto.objects_pb2 import Config, Secret
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
 
-_Kind = type[Secret | Config]
+type _Kind = type[Secret | Config]
 
 
 def _objects(kind: _Kind, request: ApiRequest) -> DataObjects[Any]:

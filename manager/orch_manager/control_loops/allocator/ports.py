@@ -9,7 +9,7 @@ from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
 #: A range from which a dynamic port is chosen: (protocol, first port number, last port number).
-_Pool = tuple[PortProtocol.ValueType, int, int]
+type _Pool = tuple[PortProtocol.ValueType, int, int]
 
 
 class PortAllocations:

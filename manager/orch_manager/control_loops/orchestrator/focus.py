@@ -54,8 +54,8 @@ _BASIS: Final = attrgetter(
     "rollout.is_skipped",
 )
 
-_TasksOf = Callable[[Slot], Sequence[Task]]
-_Sample = dict[Slot, Sequence[Task]]
+type _TasksOf = Callable[[Slot], Sequence[Task]]
+type _Sample = dict[Slot, Sequence[Task]]
 
 
 class _Group(enum.Enum):

@@ -37,7 +37,7 @@ from orch_support import loggers
 _log = loggers.get("volumes")
 _POLL_S: Final = 0.05
 #: One of the `execute_*` functions.
-Executor = Callable[["Execution", Plan], Coroutine[Any, Any, None]]
+type Executor = Callable[["Execution", Plan], Coroutine[Any, Any, None]]
 
 
 async def start_operation(planner: Planner, plan: Plan, execute: Executor) -> OperationRun:

@@ -36,7 +36,7 @@ from orch_proto.types_pb2 import RESTART_CONDITION_NONE, Mount
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
 
 #: A handler for a standalone container. It returns None to pass the request on to the handler for services' tasks.
-_Operation = Callable[[ApiRequest, Container], Awaitable[web.StreamResponse | None]]
+type _Operation = Callable[[ApiRequest, Container], Awaitable[web.StreamResponse | None]]
 
 
 def either(for_standalone: _Operation, for_task: Handler) -> Handler:
