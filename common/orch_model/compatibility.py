@@ -15,7 +15,7 @@ from orch_proto.version import VERSION
 from orch_support.text import first_few
 
 #: The previous feature release. This version can upgrade its clusters, and read its state and backups.
-PREVIOUS_RELEASE: Final = "0.2.0"
+PREVIOUS_RELEASE: Final = "0.3.0"
 #: The protocol version that agents report when they connect. Increase it when the session protocol changes.
 AGENT_PROTOCOL_VERSION: Final = 6
 #: The first protocol version whose agents apply a route's `redirects`, `headers`, `compress` and `rate_limit`.

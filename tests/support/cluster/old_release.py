@@ -23,7 +23,7 @@ from support.cluster import playground_driver
 from support.cluster.playground_driver import ORCH, Playground, Result
 from support.paths import ROOT
 
-OLD_VERSION, OLD_COMMIT = "0.2.0", "f3c85391"
+OLD_VERSION, OLD_COMMIT = "0.3.0", "3a13e412b"
 #: For tests that upgrade this tree to itself.
 NEXT_VERSION = "999.0.0"
 _FOLDERS = ("agent", "cli", "client", "common", "gateway", "manager", "proto")
