@@ -10,7 +10,7 @@ from orch_compose.schema import Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_compose.syntax.report import Report
 from orch_model.ingress.options import ROUTE_OPTIONS
-from orch_model.renamed_keys import check_one_name_each, current_key
+from orch_model.old_keys import NEW_NAMES, old_key_problem
 from orch_support.text import did_you_mean
 
 _SHAPE_NAMES = {
@@ -44,14 +44,13 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
     Problems are added to `report`. `path` is the mapping's position in the file, such as ``services.web``, or "" for
     the top level.
     """
-    try:
-        check_one_name_each(node.entries, table)
-    except ValueError as error:
-        report.error(node.mark, path, str(error))
     for key, value in node.entries.items():
         where = f"{path}.{key}" if path else key
-        attribute = find(table, current_key(key, table))
+        attribute = find(table, key)
         mark = node.mark_of(key)
+        if problem := old_key_problem(key, table):
+            report.error(mark, where, problem)
+            continue
         if attribute is None:
             report.error(mark, where, "the key is unknown", "Compose has no such attribute here", _advice(key, table))
             continue
@@ -67,17 +66,18 @@ def _advice(key: str, table: Table) -> str:
     The hint says where the key belongs if it is valid elsewhere in a stack file. Otherwise it suggests a similar key,
     lists the known keys, or advises removing the key.
     """
-    if current_key(key, X_ORCH) in X_ORCH:
-        return "move it to the service's x-orch"
+    name = NEW_NAMES.get(key, key)
+    if name in X_ORCH:
+        return "move it to the service's x-orch" + (f", as {name}" if name != key else "")
     if key in VOLUME_X_ORCH:
         return "move it to the x-orch of a volume in the top-level `volumes:`"
-    if table is X_ORCH and current_key(key, ROUTE_OPTIONS) in ROUTE_OPTIONS:
-        return f"move it into a route: routes: [{{host: shop.example.com, {key}: ...}}]"
+    if table is X_ORCH and name in ROUTE_OPTIONS:
+        return f"move it into a route: routes: [{{host: shop.example.com, {name}: ...}}]"
     if table is HEALTHCHECK and key in PORT_CHECK:
         return "move it to x-orch.healthcheck"
     if table is PORT_CHECK and key in HEALTHCHECK:
         return "move it to the service's healthcheck, outside x-orch"
-    known = [name for name in table if name != "x-"]
+    known = [each for each in table if each != "x-"]
     is_too_long_to_list = len(known) > 12 and table not in (X_ORCH, ROUTE)
     otherwise = "remove it" if is_too_long_to_list else f"known keys: {', '.join(known)}"
     return did_you_mean(key, known) or otherwise

@@ -12,10 +12,8 @@ from orch_compose.schema import Attribute, Merge, Shape, Table, find, supported
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
 from orch_compose.syntax.short_forms import parse_ports, split_extra_host
 from orch_compose.syntax.yaml_reader import OVERRIDE, RESET
-from orch_model.renamed_keys import written_label
 from orch_model.services.container_settings import SECRETS_DIRECTORY
 from orch_model.volumes.short_syntax import parse_volume
-from orch_model.x_orch_settings import SETTING_LABELS
 
 _ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - only compared
 _PLAIN = supported(Shape.ANY)
@@ -57,7 +55,7 @@ def _drop_reset(node: MapNode) -> MapNode:
     for key, value in node.entries.items():
         if value.tag != RESET:
             entries[key] = _unmerged(value)
-    return MapNode(entries, node.mark, node.key_marks, written_as=node.written_as)
+    return MapNode(entries, node.mark, node.key_marks)
 
 
 def _unmerged(node: Node) -> Node:
@@ -106,28 +104,12 @@ def _merge_value(base: Node, later: Node, attribute: Attribute, key: str) -> Nod
     elif shape & (Shape.PAIRS | Shape.NAMED) and Shape.LIST in shape:
         base, later = as_pairs(base), as_pairs(later)
     if isinstance(base, MapNode) and isinstance(later, MapNode):
-        if key == "labels":
-            base = _with_label_names_of(later, base)
         if Shape.NAMED in shape:
             return _merge_named(base, later, attribute.children)
         return _merge_table(base, later, attribute.children)
     if isinstance(base, ListNode) or isinstance(later, ListNode):
         return _join(base, later)
     return later
-
-
-def _with_label_names_of(later: MapNode, base: MapNode) -> MapNode:
-    """Returns the labels in `base`, with each renamed ``x-orch`` label under the name that `later` uses for it.
-
-    Such a label has an old and a new name. Aligning the names lets the later file override the earlier value, whichever
-    name each file uses.
-    """
-    names = {name: name for name in base.entries}
-    for label in SETTING_LABELS:
-        earlier = written_label(label, base.entries)
-        names[earlier] = written_label(earlier, later.entries)
-    entries = {names[name]: value for name, value in base.entries.items()}
-    return MapNode(entries, base.mark, {names[name]: base.mark_of(name) for name in base.entries})
 
 
 def _merge_named(base: MapNode, later: MapNode, children: Table | None) -> MapNode:

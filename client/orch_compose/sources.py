@@ -14,7 +14,6 @@ from orch_compose.extends import ExtendsResolver
 from orch_compose.inputs import ReadFile
 from orch_compose.merge import as_pairs, merge_files
 from orch_compose.paths import change_entries, each_item, each_named, rebase_project
-from orch_compose.renamed_keys import with_current_keys
 from orch_compose.replaced_access_rules import merge_with_warnings
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.dotenv import EnvFileError, parse_either_dialect
@@ -104,7 +103,7 @@ class SourceReader:
             replaced = interpolate(root, variables, "", self._report, self._warned_variables)
             assert isinstance(replaced, MapNode)
             check_file(replaced, self._report)
-            return with_current_keys(replaced)
+            return replaced
 
         def read_extended(path: str, mark: Mark, where: str) -> MapNode | None:
             root = self._load(path, mark, where)

@@ -21,9 +21,8 @@ from orch_docker.host_config import (
     short_spelling,
 )
 from orch_docker.standalone import ATTACH_FIELDS, FOREVER_MS, port_key
-from orch_model.access.task_access import ROLE_LABEL, TEAM_LABEL
+from orch_model.access.task_access import OLD_TEAM_LABEL, ROLE_LABEL, TEAM_LABEL
 from orch_model.enums import enum_word
-from orch_model.renamed_keys import all_names
 from orch_model.services.modes import is_standalone
 from orch_model.services.port_checks import has_port_check
 from orch_model.services.standalone_runs import created_at_ms, last_run
@@ -40,7 +39,7 @@ from orch_proto.objects_pb2 import Network, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TASK_STATE_STARTING, HealthState, Mount
 from orch_support.text import format_duration, is_decimal
 
-_ACCESS_LABELS: Final = (ROLE_LABEL, *all_names(TEAM_LABEL))
+_ACCESS_LABELS: Final = (ROLE_LABEL, TEAM_LABEL, OLD_TEAM_LABEL)
 
 
 def swarm_labels(task: Task) -> dict[str, str]:

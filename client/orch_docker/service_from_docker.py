@@ -2,7 +2,7 @@
 
 import copy
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from orch_docker.documents import Document
@@ -15,11 +15,10 @@ from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.network.published_ports import is_wildcard
-from orch_model.renamed_keys import all_names, check_one_name_each, written_label
 from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
 from orch_model.services.pods import sidecar_target
 from orch_model.services.port_checks import has_port_check, set_port_check
-from orch_model.x_orch_settings import SETTING_LABELS, SETTINGS, Setting, ignored_labels
+from orch_model.x_orch_settings import SETTINGS, Setting, ignored_labels, old_labels
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -112,42 +111,23 @@ def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Ite
         Warnings for the client.
 
     Raises:
-        InvalidDocumentError: A label is invalid, or is given under both its old and its new name.
+        InvalidDocumentError: A label is invalid, or has an old name or key.
     """
-    yield from _drop_replaced_labels(spec.annotations.labels, stored.annotations.labels)
-    yield from _drop_replaced_labels(spec.task.container.labels, stored.task.container.labels)
-    try:
-        check_one_name_each(spec.annotations.labels, SETTING_LABELS)
-    except ValueError as error:
-        raise body.error("Labels", str(error)) from error
+    for old in old_labels(spec):
+        raise body.error("Labels", f"{old.name}: {old.problem}")
     for setting in SETTINGS.values():
         if _must_apply_label(setting, spec, stored):
-            label = setting.label_in(spec.annotations.labels)
-            text = spec.annotations.labels.get(label, "")
+            text = spec.annotations.labels.get(setting.label, "")
             try:
                 setting.set_from_text(spec, text)
             except ValueError as error:
-                raise body.error("Labels", f"{label}={text}: {error}") from error
+                raise body.error("Labels", f"{setting.label}={text}: {error}") from error
     _keep_access_rules(spec, stored)
     yield from ignored_labels(spec)
     kept = set(map(route_name, spec.endpoint.routes))
     for name in map(route_name, stored.endpoint.routes):
         if name not in kept:
             yield f"{name} is no longer routed to this service: the label {SETTINGS['routes'].label} does not list it"
-
-
-def _drop_replaced_labels(labels: MutableMapping[str, str], stored: Mapping[str, str]) -> Iterator[str]:
-    """Removes a stored label if the update adds the same label under its other (old or new) name. Yields warnings.
-
-    Some ``x-orch`` labels have been renamed. ``--label-add`` sends the stored labels along with the added label, so the
-    request has both names, and the added label is the one that the user wants.
-    """
-    for label in SETTING_LABELS:
-        added = [name for name in all_names(label) if name in labels and name not in stored]
-        earlier = written_label(label, stored)
-        if added and earlier in stored and labels.get(earlier) == stored[earlier]:
-            del labels[earlier]
-            yield f"the label {added[0]} replaces {earlier}, which has been removed"
 
 
 def _keep_access_rules(spec: ServiceSpec, stored: ServiceSpec) -> None:
@@ -174,12 +154,12 @@ def _must_apply_label(setting: Setting, spec: ServiceSpec, stored: ServiceSpec) 
     whether that came from a label or from a stack file.
     """
     labels, stored_labels = spec.annotations.labels, stored.annotations.labels
-    text = labels.get(setting.label_in(labels))
+    text = labels.get(setting.label)
     if setting.name == "max_concurrent" and setting.value(spec) != setting.value(stored):
         # Docker's format has its own field for this setting, which `docker stack deploy` always fills in. The field
         # applies only if there is no label.
         return bool(text)
-    if text != stored_labels.get(setting.label_in(stored_labels)):
+    if text != stored_labels.get(setting.label):
         return True
     if text and setting.name == "routes":
         # A route without a port uses the published port's target, so parse the label again if there is a new target.

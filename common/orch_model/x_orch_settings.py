@@ -9,16 +9,16 @@ field, so no form can bypass admission.
 """
 
 import re
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from functools import reduce
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from orch_model.access.task_access import API_ROLES, ROLE_LABEL, TEAM_LABEL
-from orch_model.ingress.one_line import hosts_with_other_access_rules, set_routes
+from orch_model.access.task_access import API_ROLES, OLD_TEAM_LABEL, ROLE_LABEL, TEAM_LABEL
+from orch_model.ingress.one_line import hosts_with_other_access_rules, old_key_in_line, set_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
-from orch_model.renamed_keys import all_names, current_key, written_label
+from orch_model.old_keys import NEW_NAMES
 from orch_model.services.port_checks import set_port_check
 from orch_model.volumes.policies import misspelt_labels
 from orch_model.x_orch_syntax import (
@@ -71,13 +71,6 @@ class Setting(NamedTuple):
     def label(self) -> str:
         """The service label, ``orch.KEY``, that is equivalent to this setting's ``x-orch`` key."""
         return _LABEL_PREFIX + self.name
-
-    def label_in(self, labels: Container[str]) -> str:
-        """Returns the name under which this setting's label occurs in `labels`, or its current name if it is absent.
-
-        A renamed setting may still be written under its old name.
-        """
-        return written_label(self.label, labels)
 
     @property
     def flags(self) -> tuple[str, ...]:
@@ -327,8 +320,31 @@ _ROWS: Final = (
 )
 #: The settings by name.
 SETTINGS: Final = {row.name: row for row in _ROWS}
-#: The current names of the settings' labels.
-SETTING_LABELS: Final = frozenset(row.label for row in _ROWS)
+
+
+class OldLabel(NamedTuple):
+    """A label that has an old name, or an old key in its value."""
+
+    name: str
+    #: The reason for refusing the label. It gives the new name, and never the label's value.
+    problem: str
+    is_on_container: bool = False
+
+
+def old_labels(spec: ServiceSpec) -> Iterator[OldLabel]:
+    """Yields the labels of a service and its container that must be refused, because they use an old name.
+
+    Clients check this before they apply the labels, and managers check it again, because old clients accept the names.
+    """
+    labels = spec.annotations.labels
+    renamed = f"it has been renamed: write {TEAM_LABEL}"
+    if OLD_TEAM_LABEL in labels:
+        yield OldLabel(OLD_TEAM_LABEL, renamed)
+    if OLD_TEAM_LABEL in spec.task.container.labels:
+        yield OldLabel(OLD_TEAM_LABEL, renamed, is_on_container=True)
+    for label, keys in ((SETTINGS["routes"].label, ROUTE_OPTIONS), (SETTINGS["autoscale"].label, _AUTOSCALE.parts)):
+        if problem := old_key_in_line(labels.get(label, ""), keys):
+            yield OldLabel(label, problem)
 
 
 def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
@@ -338,20 +354,21 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
     """
     on_service = set(spec.annotations.labels)
     # The labels for the Docker socket's role and team also work on a container.
-    on_container = set(spec.task.container.labels) - {ROLE_LABEL, *all_names(TEAM_LABEL)}
+    on_container = set(spec.task.container.labels) - {ROLE_LABEL, TEAM_LABEL}
     routes_label = SETTINGS["routes"].label
     for host in hosts_with_other_access_rules(spec.endpoint.routes, spec.annotations.labels.get(routes_label, "")):
         advice = "set the route again, or correct the label"
         yield f"{host} has access rules that differ from those in the label {routes_label}: {advice}"
-    for label in sorted(on_service | on_container):
+    for label in sorted((on_service | on_container) - {OLD_TEAM_LABEL}):
         option = re.fullmatch(r"orch\.(?:routes?\.)?(\w+)", label)
-        if option and current_key(option[1], ROUTE_OPTIONS) in ROUTE_OPTIONS:
-            yield f"{label} has no effect: write the service label {routes_label}=HOST,{option[1]}=VALUE"
+        key = NEW_NAMES.get(option[1], option[1]) if option else ""
+        if key in ROUTE_OPTIONS:
+            yield f"{label} has no effect: write the service label {routes_label}=HOST,{key}=VALUE"
             continue
         for meant in _similar_settings(label):
             if label not in on_service:
                 yield f"{label} has no effect on a container: make {meant.label} a service label (deploy.labels)"
-            elif label not in all_names(meant.label):
+            elif label != meant.label:
                 yield f"{label} has no effect: write {meant.label}"
     yield from misspelt_labels(label for mount in spec.task.container.mounts for label in mount.volume.labels)
 
@@ -359,7 +376,8 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
 def _similar_settings(label: str) -> list[Setting]:
     if not label.startswith(_LABEL_PREFIX):
         return []
-    name = current_key(label.removeprefix(_LABEL_PREFIX).replace("-", "_"), SETTINGS)
+    name = label.removeprefix(_LABEL_PREFIX).replace("-", "_")
+    name = NEW_NAMES.get(name, name)
     if name in SETTINGS:
         return [SETTINGS[name]]
-    return [row for row in _ROWS if did_you_mean(name, all_names(row.name))]
+    return [row for row in _ROWS if did_you_mean(name, [row.name])]

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol, override
 
 from google.protobuf.message import Message
 
-from orch_model.renamed_keys import check_one_name_each, current_key
+from orch_model.old_keys import old_key_problem
 from orch_support.text import parse_boolean
 from orch_support.units import format_duration_ms, format_share, parse_duration_ms, parse_share
 
@@ -240,9 +240,7 @@ class Group(Syntax):
             words = [word.strip().rstrip(", ") for word in _BEFORE_A_KEY.split(text)]
         else:
             words = split_words(text)
-        written = dict(keyed_values(words, self._main, self.parts))
-        check_one_name_each(written, self.parts)
-        texts = {current_key(key, self.parts): value for key, value in written.items()}
+        texts = dict(keyed_values(words, self._main, self.parts))
         return self._message({name: self.parts[name].syntax.parse(value) for name, value in texts.items()})
 
     @override
@@ -277,15 +275,15 @@ def split_words(text: str) -> list[str]:
 def keyed_values(words: Iterable[str], main: str, keys: Collection[str]) -> Iterator[tuple[str, str]]:
     """Yields (key, value) for each ``KEY=VALUE`` word. A word without ``=`` is a value for the key `main`.
 
-    A renamed key may have its old name, and is yielded as it was written.
-
     Raises:
         ValueError: a key is not among `keys`, or has no value.
     """
     for word in words:
-        if current_key(word, keys) in keys:
+        if problem := old_key_problem(word.partition("=")[0], keys):
+            raise ValueError(problem)
+        if word in keys:
             raise ValueError(f"{word} needs a value: write {word}=VALUE")
         key, value = word.split("=", 1) if "=" in word else (main, word)
-        if current_key(key, keys) not in keys:
+        if key not in keys:
             raise ValueError(f"{key!r} is unknown; the keys are {', '.join(keys)}")
         yield key, value

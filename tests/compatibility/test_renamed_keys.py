@@ -1,5 +1,6 @@
-"""The keys and labels that have been renamed since 0.2.0 keep working under their old names, without a warning."""
+"""An old key or label is an error that gives the new name, however it reaches orch. It is never ignored."""
 
+import argparse
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -7,149 +8,169 @@ from pathlib import Path
 import pytest
 
 import orch
+from orch_cli.errors import UsageError
+from orch_cli.service_flags.editing import add_spec_flags, build_spec
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.service_from_docker import read_service_spec
-from orch_manager.admission import validation
 from orch_model.access.task_access import socket_access
 from orch_model.ingress.one_line import parse_routes
-from orch_model.renamed_keys import RENAMED_KEYS
+from orch_model.old_keys import NEW_NAMES
 from orch_proto.specs_pb2 import ServiceSpec
 
 OLD_FILE = Path(__file__).with_name("renamed_keys.yml").read_text()
 OLD_LABEL, NEW_LABEL = "orch.docker_api_prefix", "orch.docker_api_team"
-SOCKET = "/var/run/docker.sock"
-
-
-def with_new_names(text: str) -> str:
-    return re.sub(r"[\w.]+(?=[:=])", lambda key: RENAMED_KEYS.get(key[0], key[0]), text)
+#: Labels with an old name or key, and the new name. No message may contain "hunter".
+OLD_LABELS = [
+    (OLD_LABEL, "shop", NEW_LABEL),
+    (OLD_LABEL, "", NEW_LABEL),
+    ("orch.routes", "a.test,allow=::1", "allow_ips"),
+    ("orch.routes", "a.test,passwords=ann:x,hunter2", "basic_auth"),
+    ("orch.routes", 'a.test b.test "login=auth.test/verify"', "forward_auth"),
+    ("orch.routes", "a.test,allow_ips=::1,public=/hooks", "public_paths"),
+    ("orch.autoscale", "max=3,cpu=50%,calm_period=1m", "scale_down_delay"),
+]
 
 
 def load(folder: Path, *texts: str) -> orch.LoadedStack:
     paths = [folder / f"{number}.yml" for number in range(len(texts))]
     for path, text in zip(paths, texts, strict=True):
         path.write_text(text)
-    stack = orch.load_stack(*paths, name="shop", environment={})
-    assert not stack.warnings
-    return stack
+    return orch.load_stack(*paths, name="shop", environment={})
 
 
-def service_with(keys: str, name: str = "web") -> str:
-    return f"\n  {name}: {{image: web, volumes: ['{SOCKET}:{SOCKET}'], {keys}}}"
+def file_with(keys: str) -> str:
+    return f"services:\n  web: {{image: web, {keys}}}"
 
 
-def team_of(spec: ServiceSpec) -> str:
-    access = socket_access(spec.task.container)
-    assert access is not None
-    return access.team
-
-
-def from_docker(labels: Mapping[str, str], stored: ServiceSpec | None = None, *, on_container: bool) -> ServiceSpec:
-    container = {"Image": "web", "Mounts": [{"Type": "bind", "Source": SOCKET, "Target": SOCKET}]}
-    body = {"Name": "web", "TaskTemplate": {"ContainerSpec": container}}
+def from_docker(
+    labels: Mapping[str, str], stored: ServiceSpec | None = None, *, on_container: bool = False
+) -> ServiceSpec:
+    container: dict[str, object] = {"Image": "web"}
+    body: dict[str, object] = {"Name": "web", "TaskTemplate": {"ContainerSpec": container}}
     (container if on_container else body)["Labels"] = labels
     return read_service_spec(Document(body), stored)[0]
 
 
-def test_the_file_has_every_renamed_key() -> None:
+def flag_error(*flags: str) -> str:
+    parser = argparse.ArgumentParser()
+    add_spec_flags(parser, "create")
+    with pytest.raises(UsageError) as raised:
+        build_spec(parser.parse_args([*flags, "web"]))
+    return str(raised.value)
+
+
+def test_the_file_has_every_old_key() -> None:
     """A key that is renamed later must be added to it."""
-    assert RENAMED_KEYS.keys() <= set(re.findall(r"[\w.]+(?=:)", OLD_FILE))
+    assert NEW_NAMES.keys() <= set(re.findall(r"[\w.]+(?=:)", OLD_FILE))
 
 
-def test_old_keys_give_the_same_spec(tmp_path: Path) -> None:
-    """Only the labels differ, which stay as they were written, so that deploying the old file changes nothing."""
-    old, new = load(tmp_path, OLD_FILE).spec, load(tmp_path, with_new_names(OLD_FILE)).spec
-    assert old != new
-    for service in old.services:
-        assert team_of(service) == "shop"
-        for labels in (service.annotations.labels, service.task.container.labels):
-            renamed = {RENAMED_KEYS.get(name, name): with_new_names(text) for name, text in labels.items()}
-            labels.clear()
-            labels.update(renamed)
-    assert old == new
-
-
-@pytest.mark.parametrize(
-    "template",
-    [
-        "x-orch: {docker_api_prefix: TEAM}",
-        "labels: {orch.docker_api_prefix: TEAM}",
-        "deploy: {labels: [orch.docker_api_prefix=TEAM]}",
-        "x-orch: {docker_api_team: TEAM, autoscale: {max: 3, cpu: 50%, calm_period: DELAY}}",
-    ],
-)
-def test_the_later_definition_wins_under_either_name(tmp_path: Path, template: str) -> None:
-    """That holds for a later file and for a service that extends another."""
-    renamed = with_new_names(template)
-    for first, second in ((template, renamed), (renamed, template)):
-        earlier = first.replace("TEAM", "blog").replace("DELAY", "1m")
-        later = second.replace("TEAM", "shop").replace("DELAY", "2m")
-        (expected,) = load(tmp_path, "services:" + service_with(later)).spec.services
-        assert team_of(expected) == "shop"
-        merged = load(tmp_path, "services:" + service_with(earlier), "services:" + service_with(later))
-        extended = load(tmp_path, "services:" + service_with(earlier, "base") + service_with(f"extends: base, {later}"))
-        assert expected in merged.spec.services
-        assert expected in extended.spec.services
+def test_following_the_errors_corrects_the_file(tmp_path: Path) -> None:
+    """Each error has the line and the new name, and the corrected file restricts all that the old one did."""
+    lines = OLD_FILE.splitlines()
+    for _ in range(len(NEW_NAMES)):
+        try:
+            stack = load(tmp_path, "\n".join(lines))
+            break
+        except orch.StackFileError as error:
+            for problem in error.problems:
+                assert problem.mark is not None
+                new = str(problem).rpartition("write ")[2].removeprefix("orch.")
+                (old,) = (old for old in NEW_NAMES if NEW_NAMES[old] == new)
+                lines[problem.mark.line - 1] = lines[problem.mark.line - 1].replace(old, new, 1)
+    assert not stack.warnings
+    services = {each.annotations.name: each for each in stack.spec.services}
+    assert {socket_access(each.task.container) for each in services.values()} == {("read", "shop")}
+    for name in ("shop_file", "shop_service-labels"):
+        assert len(services[name].endpoint.routes[0].access_rules.ListFields()) == 4
+        assert services[name].autoscale.scale_down_delay_ms == 90_000
 
 
 @pytest.mark.parametrize(
-    ("keys", "old"),
+    ("keys", "new"),
     [
-        ("x-orch: {routes: [{host: a.test, allow: '::1', allow_ips: '::2'}]}", "allow"),
-        ("x-orch: {autoscale: {max: 3, cpu: 50%, calm_period: 1m, scale_down_delay: 1m}}", "calm_period"),
-        ("x-orch: {docker_api_prefix: a, docker_api_team: b}", "docker_api_prefix"),
-        ("deploy: {labels: {orch.routes: 'a.test,allow=::1,allow_ips=::2'}}", "allow"),
-        ("deploy: {labels: {orch.autoscale: 'calm_period=1m,max=3,cpu=50%,scale_down_delay=1m'}}", "calm_period"),
-        (f"deploy: {{labels: [{OLD_LABEL}=a, {NEW_LABEL}=b]}}", OLD_LABEL),
+        ("x-orch: {routes: [{host: a.test, allow: '::1', allow_ips: '::2'}]}", "allow_ips"),
+        ("x-orch: {routes: [{host: a.test, passwords: 'ann:hunter2'}]}", "basic_auth"),
+        ("x-orch: {routes: [{host: a.test, login: }]}", "forward_auth"),
+        ("x-orch: {routes: a.test, public: /hooks}", "public_paths"),
+        ("x-orch: {autoscale: {max: 3, cpu: 50%, calm_period: 1m}}", "scale_down_delay"),
+        ("x-orch: {docker_api_prefix: shop}", "docker_api_team"),
+        ("docker_api_prefix: shop", "docker_api_team"),
+        (f"labels: [{OLD_LABEL}=a, {NEW_LABEL}=b]", NEW_LABEL),
+        ("x-orch: {routes: a.test}, deploy: {labels: ['orch.routes=a.test,allow=::1']}", "allow_ips"),
+        *((f"deploy: {{labels: {{{label}: '{text}'}}}}", new) for label, text, new in OLD_LABELS),
     ],
 )
-def test_both_names_are_refused(tmp_path: Path, keys: str, old: str) -> None:
-    """Neither value is dropped silently."""
-    with pytest.raises(orch.StackFileError, match=f"{old} .* {RENAMED_KEYS[old]}"):
-        load(tmp_path, "services:" + service_with(keys))
+def test_a_stack_file_is_refused(tmp_path: Path, keys: str, new: str) -> None:
+    """That also holds for a file that is overridden, overrides, is extended or is included."""
+    old, plain = file_with(keys), file_with("user: app")
+    (tmp_path / "old.yml").write_text(old)
+    extending = file_with("extends: {file: old.yml, service: web}")
+    for texts in ([old], [old, plain], [plain, old], [extending], ["include: [old.yml]"]):
+        with pytest.raises(orch.StackFileError) as raised:
+            load(tmp_path, *texts)
+        (problem,) = raised.value.problems
+        assert new in str(problem)
+        assert "hunter" not in str(problem)
 
 
-def test_routes_on_one_line_may_differ_in_their_names() -> None:
-    """Each route is a mapping of its own."""
-    first, second = parse_routes("a.test,allow=::1 b.test,allow_ips=::1")
-    assert first.access_rules == second.access_rules
+@pytest.mark.parametrize(
+    ("label", "new"),
+    [
+        ("orch.passwords", "basic_auth="),
+        ("orch.routes.allow", "allow_ips="),
+        ("orch.docker-api-prefix", NEW_LABEL),
+        ("orch.docker_api_prefx", NEW_LABEL),
+    ],
+)
+def test_a_label_that_never_had_an_effect_gives_a_warning(tmp_path: Path, label: str, new: str) -> None:
+    """The advice has the new name."""
+    warnings = load(tmp_path, file_with(f"deploy: {{labels: [{label}=x]}}")).warnings
+    assert any(new in str(warning) for warning in warnings)
 
 
-@pytest.mark.parametrize("line", ["a.test passwords users", "a.test,passwords=", "a.test,allow=::1,b.test"])
-def test_a_mistake_with_an_old_key_opens_no_host(line: str) -> None:
-    """The checks of the new keys apply to the old ones too."""
-    with pytest.raises(ValueError, match=r"passwords|b\.test"):
+@pytest.mark.parametrize(
+    ("line", "new"),
+    [
+        ("a.test passwords users", "basic_auth"),
+        ("a.test,passwords=", "basic_auth"),
+        ("a.test,password", "basic_auth"),
+        ("a.test,allow=::1,b.test", "allow_ips"),
+        ("a.test allow = 192.0.2.1", "allow_ips"),
+        ("allow=::1 a.test", "allow_ips"),
+        ("a.test,login,auth.test/verify", "forward_auth"),
+        ('a.test "login" auth.test', "forward_auth"),
+        ("a.test,allow_ips=::1,public", "public_paths"),
+    ],
+)
+def test_an_old_key_is_never_read_as_a_host(line: str, new: str) -> None:
+    """The route before it would be left without the access rule."""
+    with pytest.raises(ValueError, match=new):
         parse_routes(line)
 
 
-def test_an_error_names_the_key_as_it_was_written(tmp_path: Path) -> None:
-    """The user can search the file for it."""
-    with pytest.raises(orch.StackFileError) as raised:
-        load(tmp_path, "services:" + service_with("x-orch: {routes: [{host: a.test, login: ''}]}"))
-    (problem,) = raised.value.problems
-    assert problem.path == "services.web.x-orch.routes[0].login"
-    assert "login" in problem.hint
+def test_an_old_key_may_occur_in_a_value() -> None:
+    """Only keys are refused."""
+    label = 'a.test,headers="Cache-Control: public,allow=1" b.test/login'
+    assert len(from_docker({"orch.routes": label}).endpoint.routes) == 2
 
 
-@pytest.mark.parametrize("on_container", [False, True])
-@pytest.mark.parametrize(("stored_label", "label"), [(OLD_LABEL, NEW_LABEL), (NEW_LABEL, OLD_LABEL)])
-def test_a_docker_update_gets_the_label_that_it_adds(stored_label: str, label: str, *, on_container: bool) -> None:
-    """`docker stack deploy` sends only the file's label, and `--label-add` sends the stored one too."""
-    stored = from_docker({stored_label: "blog"}, on_container=on_container)
-    assert team_of(stored) == "blog"
-    for labels in ({label: "shop"}, {stored_label: "blog", label: "shop"}):
-        updated = from_docker(labels, stored, on_container=on_container)
-        assert updated == from_docker({label: "shop"}, on_container=on_container)
-    assert not team_of(from_docker({}, stored, on_container=on_container))
+@pytest.mark.parametrize(("label", "text", "new"), OLD_LABELS)
+def test_dockers_api_and_flags_refuse_a_label(label: str, text: str, new: str) -> None:
+    """During an upgrade, the leader may still be one that accepts the label and leaves it to the client to apply."""
+    messages = [flag_error("--label", f"{label}={text}")]
+    if label != OLD_LABEL:
+        messages.append(flag_error("--route" if label == "orch.routes" else "--autoscale", text))
+    for stored in (None, from_docker({NEW_LABEL: "blog"})):
+        with pytest.raises(InvalidDocumentError) as raised:
+            from_docker({label: text}, stored)
+        messages.append(str(raised.value))
+    for message in messages:
+        assert f"write {new}" in message
+        assert "hunter" not in message
 
 
-def test_docker_cannot_create_a_service_with_both_labels() -> None:
-    """The error names both."""
-    message = f"{OLD_LABEL} is the old name of {NEW_LABEL}, and both are given: keep only {NEW_LABEL}"
-    with pytest.raises(InvalidDocumentError, match=message):
-        from_docker({OLD_LABEL: "a", NEW_LABEL: "b"}, on_container=False)
-
-
-def test_managers_refuse_both_labels_on_a_container() -> None:
-    """`docker run` and stack files pass a container's labels on unchecked."""
-    spec = from_docker({OLD_LABEL: "a", NEW_LABEL: "b"}, on_container=True)
-    assert any(OLD_LABEL in problem and NEW_LABEL in problem for problem in validation.service(spec))
+def test_dockers_api_and_flags_refuse_the_container_label() -> None:
+    """It is refused even without a socket, which an update could add."""
+    assert NEW_LABEL in flag_error("--container-label", f"{OLD_LABEL}=shop")
+    with pytest.raises(InvalidDocumentError, match=NEW_LABEL):
+        from_docker({OLD_LABEL: "shop"}, on_container=True)

@@ -324,7 +324,7 @@ TARGETS = {
         ValueError,
         [
             b"a.test,allow_ips=10.0.0.0/8,allow_ips=::1,forward_auth=b.test/v?a=%2C,public_paths=/x,hsts=1d",
-            b"a.test,allow=::1,passwords=users b.test/x,protocol=h2c",
+            b"a.test,allow_ips=::1,basic_auth=users b.test/x,protocol=h2c",
             b'a.test,redirects="/a/*: https://b.test/*?c#d 302",redirects=/e:/f,compress=true',
             b'a.test/b,headers="A: ""b"", c",headers=Server:,rate_limit=1/s,rate_limit="/b/c 5/m"',
         ],

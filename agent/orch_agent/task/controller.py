@@ -162,7 +162,8 @@ class TaskController:
             return  # The desired state never moves backwards.
         starts_keeping = task.keeps_anonymous_volumes and not self.task.keeps_anonymous_volumes
         changes_access = task.team != self.task.team or task.has_stored_variables != self.task.has_stored_variables
-        if changes_access or starts_keeping:
+        is_relabelled = task.spec.container.labels != self.task.spec.container.labels  # by a schema migration
+        if changes_access or is_relabelled or starts_keeping:
             with FaultBoundary(task.id):
                 self._settings.save(task)
         self._settings.task = task

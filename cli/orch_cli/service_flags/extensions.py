@@ -3,6 +3,7 @@
 They change the spec directly, instead of its form in Docker's format.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -20,6 +21,8 @@ from orch_proto.types_pb2 import Route
 
 _SETTINGS_SECTION: Final = "settings of x-orch (an empty value removes one)"
 _ROUTES: Final = FlagType(SETTINGS["routes"].syntax.metavar, collection=list, removal_metavar="HOST[/PATH]")
+#: Matches a route in which a password may stand in place of the name of a secret. Errors must not repeat such a route.
+_PASSWORD: Final = re.compile(r"(basic_auth|passwords)\b.*:")
 _ROUTE_KEYS: Final = ", ".join(f"{name}={option.syntax.metavar}" for name, option in ROUTE_OPTIONS.items())
 
 
@@ -75,7 +78,8 @@ def apply_extension_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[st
                 SETTINGS[flag.path].set_from_text(spec, flag.type.parse(text))
         except ValueError as error:
             advice = f"use {flag.names} {flag.type.metavar}"
-            raise UsageError(f"invalid {flag.names} {text!r}", str(error), advice, status=EXIT_UNKNOWN_FLAG) from error
+            shown = "" if _PASSWORD.search(text) else f" {text!r}"
+            raise UsageError(f"invalid {flag.names}{shown}", str(error), advice, status=EXIT_UNKNOWN_FLAG) from error
 
 
 def remove_label(spec: ServiceSpec, setting: Setting, flag_name: str) -> Iterator[str]:
@@ -83,10 +87,9 @@ def remove_label(spec: ServiceSpec, setting: Setting, flag_name: str) -> Iterato
 
     This is needed when a flag changes that setting, because the label would then be out of date.
     """
-    label = setting.label_in(spec.annotations.labels)
-    if label in spec.annotations.labels:
-        del spec.annotations.labels[label]
-        yield f"{flag_name} replaces the label {label}, which has been removed"
+    if setting.label in spec.annotations.labels:
+        del spec.annotations.labels[setting.label]
+        yield f"{flag_name} replaces the label {setting.label}, which has been removed"
 
 
 def _set_gpus(container: ContainerSpec, text: str) -> None:

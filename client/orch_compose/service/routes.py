@@ -58,8 +58,7 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
         view.error("path", "the path is given twice", "host also has one", "remove one")
     for name, option in ROUTE_OPTIONS.items():
         if option.closes_host and _is_empty(view, name):
-            written = view.node.written_as.get(name, name)
-            view.error(name, "the value is empty", "", f"give it a value, or remove {written} to open the host")
+            view.error(name, "the value is empty", "", f"give it a value, or remove {name} to open the host")
         elif option.syntax is SECRET:
             option.store(route, _secret_name(view, name, project))
         else:

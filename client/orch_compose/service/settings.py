@@ -5,9 +5,8 @@ The settings are defined by the table in `orch_model.x_orch_settings`.
 
 from orch_compose.syntax.view import MappingView
 from orch_model.access.task_access import socket_access
-from orch_model.renamed_keys import check_one_name_each
 from orch_model.services.schedules import schedule_problems
-from orch_model.x_orch_settings import SETTING_LABELS, SETTINGS, ignored_labels
+from orch_model.x_orch_settings import SETTINGS, ignored_labels, old_labels
 from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
@@ -24,15 +23,13 @@ def read_settings(service: MappingView, spec: ServiceSpec) -> None:
     labels = spec.annotations.labels
     for warning in ignored_labels(spec):
         service.warn("", warning)
-    try:
-        check_one_name_each(labels, SETTING_LABELS)
-    except ValueError as error:
-        service.view("deploy").error("labels", str(error))
+    for old in old_labels(spec):
+        (service if old.is_on_container else service.view("deploy")).pair_error("labels", old.name, old.problem)
     for name, setting in SETTINGS.items():
         # Skip a setting that needs a different service mode, because `read_mode` has already reported it.
         if isinstance(setting.syntax, Syntax) and not setting.missing_mode(spec):
             setting.store(spec, setting.syntax.read(extension, name))
-        label = setting.label_in(labels)
+        label = setting.label
         if label in labels and not extension.has(name):
             try:
                 setting.set_from_text(spec, labels[label])

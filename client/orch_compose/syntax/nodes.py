@@ -57,8 +57,6 @@ class MapNode:
     mark: Mark
     key_marks: dict[str, Mark] = field(default_factory=dict)
     tag: str = ""
-    #: Maps the new name of a renamed key to its old name, if the file used the old name. Messages show the old name.
-    written_as: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def mark_of(self, key: str) -> Mark:
         """Returns the location of ``key``, falling back to that of the mapping."""

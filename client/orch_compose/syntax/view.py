@@ -45,9 +45,8 @@ class MappingView:
     def where(self, key: str) -> str:
         """Returns the attribute path of `key` for messages, such as ``services.web.image``.
 
-        A renamed key appears under the name that the file uses. An empty key gives the path of the mapping itself.
+        An empty key gives the path of the mapping itself.
         """
-        key = self.node.written_as.get(key, key)
         return f"{self.path}.{key}" if self.path and key else self.path or key
 
     def mark(self, key: str) -> Mark:

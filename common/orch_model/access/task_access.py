@@ -6,7 +6,6 @@ Such a task gets a socket of its own, with a role and a team, instead of the nod
 import posixpath
 from typing import Final, NamedTuple
 
-from orch_model.renamed_keys import written_label
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Mount, MountType
@@ -15,6 +14,9 @@ API_ROLES: Final = ("read", "deploy", "admin")
 #: Container labels that set the socket's role and team, for Docker clients, which cannot send ``x-orch`` settings.
 ROLE_LABEL: Final = "orch.docker_api"
 TEAM_LABEL: Final = "orch.docker_api_team"
+#: The old name of `TEAM_LABEL`, which admission refuses. Stored tasks have it until the schema migration from 0.3.0,
+#: and a node's task records until a leader sends the migrated task. Without it, their sockets would read every stack.
+OLD_TEAM_LABEL: Final = "orch.docker_api_prefix"
 _SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")
 
 
@@ -37,7 +39,7 @@ def socket_access(container: ContainerSpec) -> SocketAccess | None:
         return None
     return SocketAccess(
         container.docker_api or container.labels.get(ROLE_LABEL, "read"),
-        container.docker_api_team or container.labels.get(written_label(TEAM_LABEL, container.labels), ""),
+        container.docker_api_team or container.labels.get(OLD_TEAM_LABEL) or container.labels.get(TEAM_LABEL, ""),
     )
 
 

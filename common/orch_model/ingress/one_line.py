@@ -1,23 +1,18 @@
 """Parses the one-line syntax for routes that command-line flags and service labels use."""
 
 import re
-from collections.abc import Iterable, MutableSequence
+from collections.abc import Container, Iterable, MutableSequence
 from itertools import pairwise
 from typing import Final
 
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET, ListOf, RouteOption, access_rule_words
 from orch_model.ingress.parsing import parse_address
-from orch_model.renamed_keys import RENAMED_KEYS, check_one_name_each
+from orch_model.old_keys import NEW_NAMES, old_key_problem
 from orch_model.x_orch_syntax import keyed_values
 from orch_proto.types_pb2 import Route
 from orch_support.text import did_you_mean
 
-#: The options by their current and their old names. Each option carries the name that it is listed under, so that error
-#: messages use the name that the user wrote.
-_OPTIONS: Final = ROUTE_OPTIONS | {
-    old: ROUTE_OPTIONS[new]._replace(name=old) for old, new in RENAMED_KEYS.items() if new in ROUTE_OPTIONS
-}
-_ACCESS_RULE_KEYS: Final = [name for name, option in _OPTIONS.items() if option.is_access_rule]
+_ACCESS_RULE_KEYS: Final = [name for name, option in ROUTE_OPTIONS.items() if option.is_access_rule]
 #: A word ends at a comma or a space, except between double quotes.
 _WORD: Final = r'(?:"[^"]*"|[^\s,"])+'
 
@@ -43,24 +38,28 @@ def parse_routes(text: str) -> list[Route]:
     Raises:
         ValueError: the text is not valid.
     """
+    if problem := old_key_in_line(text, ROUTE_OPTIONS):  # first, because other errors may quote a part of a password
+        raise ValueError(problem)
     words = _split_words(text)
     _check_bare_words(text)
     if words and "=" not in words[0]:
         words[0] = f"host={words[0]}"  # the first word is a host, even if an option has the same name
     routes: list[Route] = []
-    keys_of_route: set[str] = set()
     for key, value in keyed_values(words, "host", ("host", *ROUTE_OPTIONS)):
         if key == "host":
             host, path = parse_address(value)
             routes.append(Route(host=host, path=path))
-            keys_of_route.clear()
         elif routes:
-            keys_of_route.add(key)
-            check_one_name_each(keys_of_route, ROUTE_OPTIONS)
-            _set_option(routes[-1], _OPTIONS[key], value)
+            _set_option(routes[-1], ROUTE_OPTIONS[key], value)
         else:
             raise ValueError("a route starts with its host")
     return routes
+
+
+def old_key_in_line(text: str, known: Container[str]) -> str:
+    """Returns the message that refuses the first ``KEY=VALUE`` in a line whose key is an old name, or else ""."""
+    keys = (word.replace('"', "").partition("=")[0] for word in re.findall(_WORD, text) if "=" in word)
+    return next(filter(None, (old_key_problem(key, known) for key in keys)), "")
 
 
 def hosts_with_other_access_rules(routes: Iterable[Route], text: str) -> list[str]:
@@ -95,8 +94,10 @@ def _check_bare_words(text: str) -> None:
         if _may_continue(previous, word):
             advice = 'put a value with spaces or commas in double quotes, as in rate_limit="/login 5/m"'
             raise ValueError(f"{word!r} has no key: {advice}")
-        if word in _OPTIONS:
-            raise ValueError(f"{word} needs a value: write {word}={_OPTIONS[word].syntax.metavar}")
+        if problem := old_key_problem(word, ROUTE_OPTIONS):
+            raise ValueError(problem)
+        if word in ROUTE_OPTIONS:
+            raise ValueError(f"{word} needs a value: write {word}={ROUTE_OPTIONS[word].syntax.metavar}")
         if not comma or "=" in word:
             continue
         if word == "h2c":
@@ -106,6 +107,9 @@ def _check_bare_words(text: str) -> None:
             raise ValueError(f"{word!r} has no key: {advice}")
         if "." not in word and (hint := did_you_mean(word, _ACCESS_RULE_KEYS)):
             raise ValueError(f"{word!r} is unknown: {hint}")
+        for old, new in NEW_NAMES.items():
+            if "." not in word and new in _ACCESS_RULE_KEYS and did_you_mean(word, [old]):
+                raise ValueError(f'{word!r} is unknown: did you mean "{new}"?')
 
 
 def _may_continue(previous: str, word: str) -> bool:

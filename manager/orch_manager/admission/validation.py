@@ -15,7 +15,7 @@ from orch_manager.admission import network_drivers
 from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.ipam.addresses import AllocationError, check_subnet
 from orch_model.access.paths import path_problems
-from orch_model.access.task_access import API_ROLES, TEAM_LABEL, socket_access
+from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.generic_resources import reservation_problems
 from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
@@ -24,7 +24,6 @@ from orch_model.limits import STACK_LABEL, STACK_NAME, spec_size_problems, stack
 from orch_model.network.host_routes import Subnet
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.nodes import NODE_ATTRIBUTES
-from orch_model.renamed_keys import check_one_name_each
 from orch_model.service_names import service_name_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
@@ -35,6 +34,7 @@ from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
 from orch_model.volumes.drivers import REDACTED
 from orch_model.volumes.policies import is_record_name, policy_problems
+from orch_model.x_orch_settings import old_labels
 from orch_proto import defaults
 from orch_proto.specs_pb2 import (
     ConfigSpec,
@@ -144,6 +144,7 @@ def service(spec: ServiceSpec, stack_name: str = "") -> Problems:
         is_valid = spec.task.HasField("standalone") and 0 < port.range_first <= port.range_last
         if has_range and not is_valid:
             yield f"{port.range_first}-{port.range_last} is not a valid range of ports for a standalone container"
+    yield from (f"the label {old.name} is not valid: {old.problem}" for old in old_labels(spec))
     yield from _endpoint(spec.endpoint)
     if too_many := _redirect_total_problem([spec]):
         yield too_many
@@ -258,10 +259,6 @@ def _task(task: TaskSpec) -> Problems:
 def _docker_api(container: ContainerSpec) -> Problems:
     if (access := socket_access(container)) is None:
         return
-    try:
-        check_one_name_each(container.labels, [TEAM_LABEL])
-    except ValueError as error:
-        yield f"the label {error}"
     if access.role not in API_ROLES:
         yield f"docker_api must be read, deploy or admin, not '{access.role}'"
     if access.team and not STACK_LABEL.fullmatch(access.team):

@@ -206,7 +206,7 @@ def test_the_access_rules_in_force_are_kept_unless_the_edit_changes_them() -> No
     kept = edit(stored, COLOUR="red").spec
     assert kept.services[0].endpoint.routes[0].access_rules.basic_auth == "users"
     assert kept.external_secrets == ["users"]
-    changed = route % ", allow: [10.0.0.0/8]"
+    changed = route % ", allow_ips: [10.0.0.0/8]"
     assert edit(stored, {"a.yml": changed}).spec.services == load(changed).spec.services
 
 
