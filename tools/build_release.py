@@ -211,6 +211,7 @@ def build_packages(build: Build, architecture: str, work: Path, output: Path) ->
         shutil.copytree(ROOT / name, share / Path(name).name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("docker-stub.sh", "firewall.nft", "orchd.service"):
         shutil.copy(ROOT / "deploy" / name, share)
+    shutil.copy(ROOT / "cli/orch_cli/hosts/check-settings.sh", share)
     (share / "version").write_text(f"{build.version}\n")
     (share / "LICENSES.txt").write_text(licence_list(components))
     library = site_packages(tree).parent

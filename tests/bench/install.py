@@ -3,8 +3,8 @@
     python tests/bench/install.py host [--rounds 2]
     python tests/bench/install.py python [--rounds 30]
 
-`host` compares the package with the installer of 0.2.0, each on a fresh virtual Debian 12 host that has their Debian
-packages already. It needs the package registries, so do not run it through tests/isolated.sh.
+`host` installs the package on a fresh virtual Debian 12 host that has its Debian dependencies already.
+It needs the package registries, so do not run it through tests/isolated.sh.
 
 `python` compares the bundled interpreter with this environment's, on the same code.
 Run it once directly, which builds the release and then isolates itself. Each gets a playground with ten tasks.
@@ -26,7 +26,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.memory import SETTLE_S
 from bench.playground_setup import SLEEPER, build_image, summary
-from support.cluster.old_release import OLD_COMMIT, OLD_VERSION
 from support.cluster.playground_driver import ORCH, Playground, unique_subnet
 from support.guest.hosts import Host, booted
 from support.guest.releases import install_command, release
@@ -37,32 +36,26 @@ PSS_KEYS = ("Pss_Anon:", "Pss_File:")
 COMMANDS = ("--version", "service ls", "status", "exec bench_sleeper.1 true")
 
 
-def seconds_to_ready_node(host: Host, *, is_old: bool) -> float:
-    """Prepares a fresh host, and returns how long one of the installers takes to make it a ready node."""
+def seconds_to_ready_node(host: Host) -> float:
+    """Prepares a fresh host, and returns how long the install script takes to make it a ready node."""
     control = (ROOT / "deploy/package/control").read_text()
     packages = re.findall(r" ([a-z][\w.+-]+)", control.partition("Depends:")[2].partition("Section:")[0])
     host.run(f"apt-get update -qq && apt-get install -qq -y --no-install-recommends python3-venv {' '.join(packages)}")
     command = install_command()
     started_s = time.monotonic()
-    if is_old:
-        host.check_out(OLD_COMMIT)
-        command = "orch/deploy/install.sh"
     host.run(f"{command} && {UNTIL_READY}", timeout_s=1800)
     return time.monotonic() - started_s
 
 
-def compare_installers(rounds: int) -> None:
-    """Prints the package's size, and the times of both installers."""
+def measure_installation(rounds: int) -> None:
+    """Prints the package's size, and the time of its installation."""
     (package,) = release().glob("*.deb")
     print(f"{package.name}: {package.stat().st_size / 2**20:.0f} MiB")
-    old_s: list[float] = []
-    new_s: list[float] = []
+    times_s = []
     for _ in range(rounds):
-        for times_s in (old_s, new_s):
-            with tempfile.TemporaryDirectory() as directory, booted(1, Path(directory)) as (host,):
-                times_s.append(seconds_to_ready_node(host, is_old=times_s is old_s))
-    print(f"installer of {OLD_VERSION}: {summary(old_s)}\npackage: {summary(new_s)}")
-    print(f"the package is {median(old_s) / median(new_s):.1f} times as fast")
+        with tempfile.TemporaryDirectory() as directory, booted(1, Path(directory)) as (host,):
+            times_s.append(seconds_to_ready_node(host))
+    print(f"from the download to a ready node: {summary(times_s)}")
 
 
 def compare_interpreters(archive: Path, rounds: int) -> None:
@@ -111,7 +104,7 @@ def main() -> None:
     parser.add_argument("--archive", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.subject == "host":
-        compare_installers(options.rounds or 2)
+        measure_installation(options.rounds or 2)
     elif options.archive:
         compare_interpreters(options.archive, options.rounds or 30)
     else:

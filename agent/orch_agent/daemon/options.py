@@ -44,8 +44,6 @@ FORWARDING_VARIABLE = "ORCHD_FORWARDING"
 KEEP_LOGS_VARIABLE = "ORCHD_KEEP_LOGS"
 KEEP_LOGS_SIZE_VARIABLE = "ORCHD_KEEP_LOGS_SIZE"
 USERNS_VARIABLE = "ORCHD_USERNS"
-#: Matches the old spellings of flags, such as ``--listen-address``, which the unit files of 0.2.0 still use.
-_OLD_ADDRESS_FLAG = re.compile(r"^(--(?:advertise|listen|metrics|manager-metrics)-addr)ess(?==|$)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,7 +336,6 @@ def option_parser() -> argparse.ArgumentParser:
         help=f"refuse a privilege to all containers: {privileges.KNOWN_PRIVILEGES}; may be repeated; adds to the "
         f"space-separated list in {DENY_VARIABLE}",
     )
-    parser.add_argument("--allow", action="append", help=argparse.SUPPRESS)
     parser.add_argument(
         "--userns",
         action="store_true",
@@ -414,7 +411,7 @@ def option_parser() -> argparse.ArgumentParser:
 def read_options(arguments: list[str]) -> DaemonOptions:
     """Parses the command line and environment variables of `orchd`, and exits if they are not valid."""
     parser = option_parser()
-    values = vars(parser.parse_args([_OLD_ADDRESS_FLAG.sub(r"\1", word) for word in arguments]))
+    values = vars(parser.parse_args(arguments))
     try:
         values["generic_resources"] = parse_offers(values["generic_resources"])
     except ValueError as error:
@@ -423,9 +420,6 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if userns not in ("true", "false"):
         parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
     values["userns"] |= userns == "true"
-    # --allow is an option of 0.1.0. Only warn about it, so that a node whose service unit has it still starts.
-    if values.pop("allow") or os.environ.get("ORCHD_ALLOW"):
-        sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team update TEAM --allow\n")
     values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")
     headroom_bytes = int(os.environ.get(POOL_HEADROOM_VARIABLE) or defaults.POOL_HEADROOM_BYTES)
     values["pool"] = PoolOptions(values.pop("btrfs_dir"), headroom_bytes)

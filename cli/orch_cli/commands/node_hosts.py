@@ -15,7 +15,15 @@ from orch_cli.hosts.facts import SYSTEM_HOST, HostFacts, read_facts
 from orch_cli.hosts.firewall import offer_on_manager
 from orch_cli.hosts.packages import Packages, add_release_option, find_packages
 from orch_cli.hosts.shell import RootShell, root_shell, ssh_command
-from orch_cli.hosts.steps import check_schema_migration, refuse, report, settled_view, succeeds, wait_until_ready
+from orch_cli.hosts.steps import (
+    check_schema_migration,
+    check_settings,
+    refuse,
+    report,
+    settled_view,
+    succeeds,
+    wait_until_ready,
+)
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
 from orch_cli.questions import add_yes_option
@@ -185,6 +193,7 @@ class _Upgrade:
             why = f"its daemon does not answer on {shell.name}"
             raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh, or reinstall it")
         refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
+        await check_settings(shell)
         await self._packages.prepare(facts)
         self._hosts[node.id] = shell, facts
         warn(*(f"{name}: {finding}" for finding in facts.findings))

@@ -5,6 +5,8 @@ import io
 import time
 from asyncio.subprocess import PIPE
 from collections.abc import Awaitable, Iterable
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import orch
@@ -13,6 +15,7 @@ from orch_cli.hosts.decisions import Refusal, restarting_managers, unhealthy_rea
 from orch_cli.hosts.facts import read_facts
 from orch_cli.hosts.shell import RootShell
 from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.daemon_pb2 import MEMBERSHIP_STATE_ERROR, NodeInfoResponse
 from orch_proto.objects_pb2 import Node
 from orch_support.errors import ExplainedError
 from orch_support.interpreter import PYTHON_MODULE
@@ -20,6 +23,9 @@ from orch_support.interpreter import PYTHON_MODULE
 _READY_TIMEOUT_S: Final = 300
 _SETTLE_TIMEOUT_S: Final = 60
 _POLL_S: Final = 0.5
+#: How often to ask the daemon of a node that is not ready for its state. Each time starts processes on the node.
+_DAEMON_POLL_S: Final = 5.0
+_CHECK_SETTINGS: Final = Path(__file__).with_name("check-settings.sh")
 
 
 def report(shell: RootShell, text: str) -> None:
@@ -54,25 +60,32 @@ async def wait_until_ready(
 
     Args:
         cluster: the client, which may be connected to the manager that has just restarted.
-        shell: a shell on the node, used after a timeout to ask its daemon what is wrong.
+        shell: a shell on the node, used to ask its daemon what is wrong.
         node_id: the node to wait for.
         version: the version that the node must report, or empty for any.
         steady_s: for how many seconds these conditions must be met without interruption.
 
     Raises:
-        CliError: the node is not ready within the timeout.
+        CliError: the node is not ready within the timeout, or its daemon reports an error that waiting cannot fix.
     """
-    last_unready_s = time.monotonic()
+    last_unready_s = last_asked_s = time.monotonic()
     deadline_s = last_unready_s + _READY_TIMEOUT_S
+    daemon = NodeInfoResponse()
+    advice = "see `orch node info` and `journalctl -u orchd` there, then repeat the command"
     while True:
         reason = await _unreadiness(cluster, node_id, version)
         if reason:
             last_unready_s = time.monotonic()
         elif time.monotonic() >= last_unready_s + steady_s:
             return
+        if last_unready_s > last_asked_s + _DAEMON_POLL_S:
+            with suppress(CliError):  # The node can become ready without the ssh connection.
+                daemon = (await read_facts(shell)).daemon
+            last_asked_s = time.monotonic()
+        if daemon.state == MEMBERSHIP_STATE_ERROR:
+            raise CliError(f"{shell.name} cannot become ready", daemon.error, advice)
         if last_unready_s > deadline_s:
-            why = "; ".join(filter(None, (reason, (await read_facts(shell)).daemon.error)))
-            advice = "see `orch node info` and `journalctl -u orchd` there, then repeat the command"
+            why = "; ".join(filter(None, (reason, daemon.error)))
             raise CliError(f"{shell.name} is not ready after {_READY_TIMEOUT_S // 60} minutes", why, advice)
         await asyncio.sleep(_POLL_S)
 
@@ -94,6 +107,11 @@ async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoRes
             note(f"waiting up to {_SETTLE_TIMEOUT_S} s for the manager on {missing}, which may be restarting")
             noted = missing
         await asyncio.sleep(_POLL_S)
+
+
+async def check_settings(shell: RootShell) -> None:
+    """Raises `CliError` if a host relies on a flag or a path that this version no longer has."""
+    await shell.run(_CHECK_SETTINGS.read_text(), "upgrade orch")
 
 
 async def check_schema_migration(cluster: orch.Client) -> None:

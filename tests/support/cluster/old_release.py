@@ -38,13 +38,12 @@ paths = {{
     "^sh .*/install.sh .*": "",
     "^orch-activate": f"{{home}}/install {{os.getppid()}}",
     "/var/cache/orch-install": home + "/uploads",
-    "(?<=9<)/root|/run/systemd/system": home,
+    "(?<=9<)/root|/run/systemd/system|/etc/systemd/system|/var/lib/orch|/opt/orch(/current)?": home,
 }}
 with subprocess.Popen(["sh"], stdin=subprocess.PIPE, text=True, bufsize=1) as shell:
     for line in sys.stdin:
         for real, ours in paths.items():
             line = re.sub(real, ours, line)
-        assert "/opt/orch" not in line, line
         shell.stdin.write(line)
 """
 #: $1 is the process of `orch node upgrade`.

@@ -92,11 +92,9 @@ def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path:
     subprocess.run(command, cwd=tmp_path, check=True)
 
 
-@pytest.mark.parametrize("suffix", ["addr", "address"])
-def test_the_flags_of_the_previous_release_keep_working(suffix: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """A unit file with ``--listen-address`` starts the new daemon, without a warning."""
-    flags = [f"--advertise-{suffix}", "10.0.0.1", f"--listen-{suffix}=10.0.0.2"]
-    options = read_options([*flags, f"--metrics-{suffix}=10.0.0.3:1", f"--manager-metrics-{suffix}="])
-    assert (options.advertise_address, options.listen_address) == ("10.0.0.1", "10.0.0.2")
-    assert (options.metrics_address, options.manager_metrics_address) == ("10.0.0.3:1", "")
-    assert not capsys.readouterr().err
+@pytest.mark.parametrize("flag", ["--listen-address=10.0.0.2", "--metrics-address=10.0.0.3:1", "--allow=privileged"])
+def test_an_old_flag_is_an_error(flag: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The daemon never ignores a flag, or takes it for an abbreviation."""
+    with pytest.raises(SystemExit):
+        read_options([flag])
+    assert flag in capsys.readouterr().err

@@ -81,14 +81,11 @@ def test_a_wider_request_does_not_evade_a_denial() -> None:
         assert not privileges.first_denied(["privileged"], [rule])
 
 
-def test_denials_come_from_options_and_the_environment(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """A mistyped rule stops the daemon. The obsolete option `--allow` does not."""
+def test_denials_come_from_options_and_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A mistyped rule stops the daemon."""
     monkeypatch.setenv("ORCHD_DENY", "privileged bind:/srv/keys/")
-    options = read_options(["--deny", "bind://mnt", "--allow", "gpus"])
+    options = read_options(["--deny", "bind://mnt"])
     assert list(options.deny) == ["privileged", "bind:/srv/keys", "bind:/mnt"]
-    assert "orch team update" in capsys.readouterr().err
     with pytest.raises(SystemExit):
         read_options(["--deny", "everything"])
     monkeypatch.setenv("ORCHD_DENY", "everything")
