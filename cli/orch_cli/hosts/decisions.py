@@ -238,8 +238,10 @@ def upgrade_refusals(
     if too_old := [node for node in connected if is_newer(PREVIOUS_RELEASE, node.description.engine.version)]:
         why = f"these nodes are older than {PREVIOUS_RELEASE}: {with_versions(too_old)}"
         advice = (
-            f"upgrade them with orch {PREVIOUS_RELEASE} first, or remove them; "
-            f"if orch 0.1.0 created the cluster, then take a backup and restore it with orch {version}"
+            "remove them if they are lost, or else follow the offline upgrade in the upgrade guide, which keeps all "
+            "data but restarts the containers: stop orch on all nodes with `sudo /opt/orch/uninstall.sh --force` (or "
+            f"`sudo ORCH_FORCE=yes apt remove orch`), install orch {version} on each, and start it with "
+            "`sudo orch-activate`"
         )
         yield Refusal(why, advice)
     stopped = stopped_managers(nodes, info)

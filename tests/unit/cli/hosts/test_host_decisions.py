@@ -12,7 +12,7 @@ from orch_cli.errors import CliError
 from orch_cli.hosts import decisions
 from orch_cli.hosts.facts import HostFacts
 from orch_cli.hosts.shell import root_shell, ssh_command
-from orch_model.compatibility import is_newer
+from orch_model.compatibility import PREVIOUS_RELEASE, is_newer
 from orch_model.host_check import Finding
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import NodeInfoResponse
@@ -159,8 +159,10 @@ def test_a_manager_that_has_stopped_at_the_new_schema_is_upgraded_without_option
 
 def test_a_node_from_before_the_previous_release_stops_the_upgrade() -> None:
     """No option overrides that. A node that has never connected has no version."""
-    nodes = node("m1"), node("w1", "0.1.0", is_down=True), node("w2", "", is_down=True), node("w3", "0.2.0")
-    assert upgrading(*nodes, skip_down=True, force=True).endswith("older than 0.2.0: w1 (0.1.0)")
+    nodes = node("m1"), node("w1", "0.2.0", is_down=True), node("w2", "", is_down=True), node("w3", PREVIOUS_RELEASE)
+    (refusal,) = decisions.upgrade_refusals(nodes, cluster(*nodes), NEW, skip_down=True, force=True)
+    assert refusal.why.endswith(f"older than {PREVIOUS_RELEASE}: w1 (0.2.0)")
+    assert all(step in refusal.advice for step in ("uninstall.sh", f"install orch {NEW}", "orch-activate"))
 
 
 def test_a_manager_counts_only_while_it_votes() -> None:
