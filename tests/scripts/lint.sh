@@ -26,6 +26,7 @@ check "generated code" python tools/generate.py --check
 check "defaults page" python tools/defaults_page.py --check
 check "command pages" python tools/command_pages.py --check
 check "guarantees page" python tools/guarantees_page.py --check
+check "upgrade steps" python tools/interface.py --check
 
 status=0
 for i in "${!names[@]}"; do
