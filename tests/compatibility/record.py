@@ -4,7 +4,8 @@ Run it as root, once for each release:
 
     tests/isolated.sh env PYTHONPATH=tests .venv/bin/python -m compatibility.record
 
-It replaces tests/compatibility/VERSION. Never run it again for a version that has been released.
+It replaces tests/compatibility/VERSION, unless SHA256SUMS lists that directory. When the version is released, add its
+files to SHA256SUMS with the command that this script prints. They never change after that.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ import lzma
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from functools import partial
@@ -254,6 +256,8 @@ def record(cluster: Playground, out: Path) -> None:
 
 
 def main() -> None:
+    if f"  {VERSION}/" in (DIRECTORY / "SHA256SUMS").read_text():
+        sys.exit(f"cannot record {VERSION}: SHA256SUMS lists its fixtures, which must not change; set the new version")
     os.environ.update(VARIABLES, ORCH_MONITOR="")
     os.environ[POOL_HEADROOM_VARIABLE] = str(192 << 20)
     with tempfile.TemporaryDirectory() as folder:
@@ -263,6 +267,8 @@ def main() -> None:
             record(cluster, out)
         shutil.rmtree(DIRECTORY / VERSION, ignore_errors=True)
         shutil.copytree(out, DIRECTORY / VERSION, copy_function=shutil.copyfile)
+    print(f"To keep these fixtures, run this in {DIRECTORY}:")
+    print(f"  find {VERSION} -type f ! -name 'migrated*' | sort | xargs sha256sum >>SHA256SUMS")
 
 
 if __name__ == "__main__":
