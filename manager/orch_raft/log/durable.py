@@ -317,8 +317,8 @@ class DurableLog:
             self._next_number = last.number
             return
         self._writer = SegmentWriter.resume(self._files, last)
-        # A key rotation was interrupted, so the next write must start a segment with the new key.
-        if last.key_id != self._keyring.current_id:
+        # The next write must start a new segment if a key rotation was interrupted, or if this one has version 1.
+        if last.key_id != self._keyring.current_id or last.codec.has_offset_nonces:
             self.close()
         keep_reserve(self._files, self._directory, self._options.largest_frame_bytes)
 

@@ -10,6 +10,8 @@ an all-zero sector (which ciphertext never does), ends in a zero or extends past
 is corruption. So is a bad frame followed by a valid one, because each frame is synced before the next is written.
 
 The header checksum covers the segment's salt and the frame's offset, so a moved or copied frame is invalid.
+
+In segments of version 1, a frame has no nonce field, because its offset is the nonce. Such frames are only read.
 """
 
 import os
@@ -66,9 +68,11 @@ class NoFrame:
 class FrameCodec:
     """Encodes and decodes the encrypted, checksummed frames of one log segment."""
 
-    def __init__(self, cipher: AESGCM, salt: bytes) -> None:
+    def __init__(self, cipher: AESGCM, salt: bytes, *, has_offset_nonces: bool = False) -> None:
         self._cipher = cipher
         self._salt = salt
+        #: Whether the segment has version 1. No frame may be added to it.
+        self.has_offset_nonces = has_offset_nonces
 
     def encode(self, plain: bytes, offset: int, sequence: int) -> bytes:
         """Encrypts a batch and returns its frame.
@@ -102,8 +106,12 @@ class FrameCodec:
             if _was_torn(segment, offset, end):
                 return NoFrame(Fault.TORN, "is incomplete")
             return NoFrame(Fault.CORRUPT, "does not match its checksum")
+        if self.has_offset_nonces:
+            nonce, ciphertext = offset.to_bytes(_NONCE_BYTES), rest[:body_bytes]
+        else:
+            nonce, ciphertext = rest[:_NONCE_BYTES], rest[_NONCE_BYTES:body_bytes]
         try:
-            plain = self._cipher.decrypt(rest[:_NONCE_BYTES], rest[_NONCE_BYTES:body_bytes], _SEQUENCE.pack(sequence))
+            plain = self._cipher.decrypt(nonce, ciphertext, _SEQUENCE.pack(sequence))
         except InvalidTag, ValueError:  # A ValueError means that the body is too short for a nonce.
             return NoFrame(Fault.CORRUPT, f"is not record {sequence} of this log, or was tampered with")
         return Frame(plain, end)

@@ -41,13 +41,15 @@ class _Header:
     salt: bytes
     number: int
     first_sequence: int
+    version: int = _VERSION
 
     def pack(self) -> bytes:
-        body = _HEADER.pack(_MAGIC, _VERSION, self.key_id, self.salt, self.number, self.first_sequence, 0)[:-4]
+        body = _HEADER.pack(_MAGIC, self.version, self.key_id, self.salt, self.number, self.first_sequence, 0)[:-4]
         return body + crc32(body).to_bytes(4, "big")
 
     def codec(self, keyring: Keyring, path: Path) -> FrameCodec:
-        return FrameCodec(keyring.cipher(self.key_id, self.salt, _PURPOSE, path), self.salt)
+        cipher = keyring.cipher(self.key_id, self.salt, _PURPOSE, path)
+        return FrameCodec(cipher, self.salt, has_offset_nonces=self.version == 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,11 +128,11 @@ def _read_header(raw: bytes, path: Path) -> _Header:
     magic, version, key_id, salt, number, first_sequence, checksum = _HEADER.unpack_from(raw)
     if crc32(raw[: HEADER_BYTES - 4]) != checksum or magic != _MAGIC:
         raise LogCorrupt(path, 0, "the file header does not match its checksum")
-    if version != _VERSION:
+    if not 1 <= version <= _VERSION:
         raise UnknownFormat(path, version, _VERSION)
     if number != segment_number(path.name):
         raise LogCorrupt(path, 0, f"the file contains segment {number}, which does not match its name")
-    return _Header(key_id, salt, number, first_sequence)
+    return _Header(key_id, salt, number, first_sequence, version)
 
 
 def keep_reserve(files: Files, directory: Path, size_bytes: int) -> None:
