@@ -180,7 +180,6 @@ nav:
       - Access to RPC methods: internals/access.md
       - Safe fields: internals/safe-fields.md
       - Guarantees: internals/guarantees.md
-      - A company's first year: internals/first-year.md
       - Benchmarks: internals/benchmarks.md
       - Dependencies: internals/dependencies.md
       - Decisions: decisions/README.md
