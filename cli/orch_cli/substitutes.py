@@ -1,27 +1,10 @@
-"""Tables of advice for commands and flags that orch has renamed, or that users know from other tools.
+"""Tables of advice for commands and flags that users know from other tools.
 
 The tables are consulted only for a command or flag that does not exist, so an entry never shadows a real one.
 """
 
 from collections.abc import Mapping
 from typing import Final
-
-#: The new spelling of each old flag. A row applies to every command that has the new flag.
-RENAMED_FLAGS: Final = {
-    "--acme-ca": "--acme-ca-file",
-    "--advertise-address": "--advertise-addr",
-    "--ca": "--ca-file",
-    "--cert": "--cert-file",
-    "--datastore-cafile": "--datastore-ca-file",
-    "--datastore-certfile": "--datastore-cert-file",
-    "--datastore-keyfile": "--datastore-key-file",
-    "--docker-api-prefix": "--docker-api-team",
-    "--force": "--yes",
-    "--key": "--key-file",
-    "--last": "--tail",
-    "--listen-address": "--listen-addr",
-    "--name": "--stack",
-}
 
 _BY_STACK: Final = {
     "--stack": "use --stack NAME",
@@ -132,7 +115,6 @@ _IDENTITY: Final = "use `orch context ls`, which marks the current context and s
 _PREVIOUS: Final = "use `orch logs TASK` with the ID of an earlier task from `orch ps -a SERVICE`"
 #: The advice for ``kubectl top nodes``.
 NODE_USAGE: Final = "use `orch ui` for the CPU and memory usage of each node, or `orch stats --no-stream` for each task"
-_YES: Final = "use -y or --yes"
 _CONTAINER: Final = {
     "commit": _BUILD,
     "create": "use `orch run -d IMAGE`, or `orch service create`",
@@ -141,32 +123,6 @@ _CONTAINER: Final = {
     "port": "`orch service ls` and `orch ps` show the published ports",
     "update": "use `orch service update`",
     "wait": "use `orch attach`, or `orch inspect -f '{{.State.ExitCode}}' CONTAINER` after the container has exited",
-}
-_RENAMED: Final = {
-    "backup target": "use `orch backup target set URL`, `orch backup target show` or `orch backup target rm`",
-    "backup target --rm": "use `orch backup target rm`",
-    "backup target --show-key": "use `orch backup key`",
-    "cluster backup": "use `orch backup save FILE`",
-    "cluster lock": "use `orch cluster update --autolock`",
-    "cluster lock --off": "use `orch cluster update --autolock=false`",
-    "cluster lock --rotate": "use `orch cluster unlock-key --rotate`",
-    "cluster lock --show": "use `orch cluster unlock-key`",
-    "cluster user": "use `orch user`",
-    "cluster user add": "use `orch user create`, or `orch user renew` for an existing user",
-    "cluster user ls": "use `orch user ls`",
-    "cluster user rm": "use `orch user rm`",
-    "domain": "use `orch dns-zone`",
-    "domain dns": "use `orch dns-zone create`, or `orch dns-zone update` for an existing zone",
-    "domain ls": "use `orch dns-zone ls`",
-    "domain rm": "use `orch dns-zone rm`",
-    "registry login --cluster": "leave it out: `orch login` always stores the credentials for the whole cluster",
-    "registry logout --cluster": "leave it out: `orch logout` removes the credentials of the whole cluster",
-    **{f"service {verb}": f"use `orch rollout {verb} SERVICE`" for verb in ("pause", "resume", "promote")},
-    **{f"stack {verb}": f"use `orch rollout {verb} STACK`" for verb in ("resume", "promote")},
-    "stack down -f": "use -c FILE for a stack file, or --yes to skip the question of --volumes",
-    "stack rm -f": _YES,
-    "team set": "use `orch team create`, or `orch team update` for an existing team",
-    "volume failover -f": _YES,
 }
 _DOCKER: Final = {
     **_CONTAINER,
@@ -296,6 +252,6 @@ _GUESSES: Final = {
     "whoami": _IDENTITY,
 }
 #: All advice, keyed by the words after ``orch``, with the canonical names of groups. The longest key that matches is
-#: used. For a flag that has no new spelling, the key is the group, the command and the flag. A command that has only
+#: used. For a flag, the key is the group, the command and the flag. A command that has only
 #: moved to another group needs no entry, because `orch_cli.suggestions` searches all groups.
-SUBSTITUTES: Final = _RENAMED | _DOCKER | _COMPOSE | _KUBECTL | _HELM | _GUESSES
+SUBSTITUTES: Final = _DOCKER | _COMPOSE | _KUBECTL | _HELM | _GUESSES

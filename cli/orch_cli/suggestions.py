@@ -6,7 +6,7 @@ from typing import Final
 
 from orch_cli.command_table import GROUPS
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
-from orch_cli.substitutes import FOREIGN_FLAGS, NOUNS, RENAMED_FLAGS, SUBSTITUTES, VERBS
+from orch_cli.substitutes import FOREIGN_FLAGS, NOUNS, SUBSTITUTES, VERBS
 from orch_support.text import did_you_mean
 
 #: The most commands that one suggestion lists. Verbs such as ``rm`` exist in many more groups.
@@ -52,7 +52,7 @@ def unknown_command(group: str, words: Sequence[str], known: Sequence[str]) -> U
 
 
 def flag_advice(command: str, flag: str, accepted: Collection[str]) -> str:
-    """Returns what to use instead of a flag that was renamed or comes from another tool, or "" if nothing is known.
+    """Returns what to use instead of a flag that comes from another tool, or "" if nothing is known.
 
     Args:
         command: the canonical group and name of the command, which does not have the flag.
@@ -61,8 +61,6 @@ def flag_advice(command: str, flag: str, accepted: Collection[str]) -> str:
     """
     if advice := SUBSTITUTES.get(f"{command} {flag}"):
         return advice
-    if RENAMED_FLAGS.get(flag) in accepted:
-        return f"use {RENAMED_FLAGS[flag]}"
     entries = FOREIGN_FLAGS.get(flag, {})
     return next((advice for needed, advice in entries.items() if not needed or needed in accepted), "")
 

@@ -206,7 +206,7 @@ def _welcome(playground: PlaygroundRecord, *, in_cluster: bool, on_etcd: bool) -
     if in_cluster:
         lines += [
             "  Point the other commands at it:  " + f'eval "$(orch playground env{option})"',
-            "  Deploy a stack:                  orch deploy compose-examples/hello/stack.yml",
+            "  Deploy a Compose file:           orch deploy FILE",
             f"  Reach published ports at:        http://{layout.nodes[0].address}:PORT",
         ]
         if layout.has_etcd and not on_etcd:

@@ -1,4 +1,4 @@
-"""A command that a user guesses, or that orch has renamed, fails with advice that works."""
+"""A command that a user guesses fails with advice that works."""
 
 import ast
 import re
@@ -12,7 +12,7 @@ from orch_cli.command_table import GROUPS
 from orch_cli.dispatch import describe_commands, dispatch
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.main import main
-from orch_cli.substitutes import NOUNS, RENAMED_FLAGS, SUBSTITUTES
+from orch_cli.substitutes import NOUNS, SUBSTITUTES
 from support.paths import ROOT
 
 #: What users of Docker, Compose, Swarm and kubectl type, and what the error must name.
@@ -84,38 +84,6 @@ GUESSES = {
     "container logs web": "orch service logs",
     "servce ls": "service",  # codespell:ignore servce
 }
-#: The spellings of 0.2.0, and their replacements.
-RENAMED = {
-    "backup target /mnt/backups": "orch backup target set",
-    "backup target --rm": "orch backup target rm",
-    "backup target --show-key": "orch backup key",
-    "cluster backup file": "orch backup save",
-    "cluster lock": "orch cluster update --autolock",
-    "swarm lock --off": "orch cluster update --autolock=false",
-    "cluster lock --rotate": "orch cluster unlock-key --rotate",
-    "cluster lock --show": "orch cluster unlock-key",
-    "cluster user add ann": "orch user create",
-    "cluster user rm ann": "orch user rm",
-    "domain dns example.com": "orch dns-zone create",
-    "domain ls": "orch dns-zone ls",
-    "team set shop": "orch team update",
-    "service pause web": "orch rollout pause",
-    "service resume web": "orch rollout resume",
-    "service promote web": "orch rollout promote",
-    "stack promote shop": "orch rollout promote",
-    "login --cluster": "leave it out",
-    "logout --cluster": "leave it out",
-    "cluster recover --force": "--yes",
-    "stack rm --volumes -f shop": "--yes",
-    "down --volumes --force": "--yes",
-    "volume failover --force data": "--yes",
-    "cluster update --acme-ca=ca.pem": "--acme-ca-file",
-    "cluster init --datastore-cafile ca.pem": "--datastore-ca-file",
-    "cluster join --datastore-keyfile key.pem": "--datastore-key-file",
-    "context create prod --ca ca.pem": "--ca-file",
-    "deploy --name shop": "--stack",
-    "events --last 5": "--tail",
-}
 
 
 def refusal(line: str) -> UsageError:
@@ -124,9 +92,9 @@ def refusal(line: str) -> UsageError:
     return raised.value
 
 
-@pytest.mark.parametrize(("line", "replacement"), (GUESSES | RENAMED).items())
+@pytest.mark.parametrize(("line", "replacement"), GUESSES.items())
 def test_the_error_names_the_right_command(line: str, replacement: str) -> None:
-    """A guess or an old spelling changes nothing, and says what to type."""
+    """A guess changes nothing, and says what to type."""
     assert replacement in refusal(line).advice
 
 
@@ -134,8 +102,8 @@ def test_the_wording_and_the_exit_statuses(capsys: pytest.CaptureFixture[str]) -
     """An error in a group names orch once. An unknown flag has Docker's exit status, even if it has a replacement."""
     assert main(["stack", "frobnicate"]) == EXIT_ERROR
     assert capsys.readouterr().err == "orch: command 'stack frobnicate' is unknown\n      see `orch stack --help`\n"
-    assert main(["events", "--last", "5"]) == EXIT_UNKNOWN_FLAG
-    assert capsys.readouterr().err == "orch: `orch events` has no flag --last\n      use --tail\n"
+    assert main(["up", "--remove-orphans"]) == EXIT_UNKNOWN_FLAG
+    assert capsys.readouterr().err == "orch: `orch up` has no flag --remove-orphans\n      use --prune\n"
 
 
 def test_invalid_arguments_show_the_usage_and_an_example(capsys: pytest.CaptureFixture[str]) -> None:
@@ -177,11 +145,9 @@ def test_the_flags_of_another_program_are_left_alone() -> None:
 def test_every_row_is_used() -> None:
     """No row is about a command or flag that exists, and every replacement exists."""
     for words, advice in SUBSTITUTES.items():
-        if words not in ("backup target", "compose"):
+        if words != "compose":
             # The error adds the arguments of each command that the row names.
             assert all(part in refusal(words).advice for part in advice.split("`")), words
-    flags = {flag for _, _, parser in describe_commands(shortcuts=False)[1] for flag in parser._option_string_actions}
-    assert set(RENAMED_FLAGS.values()) <= flags
     assert set(NOUNS.values()) <= GROUPS.keys()
 
 
@@ -246,7 +212,7 @@ def test_messages_quote_only_commands_that_exist() -> None:
     assert not unknown, "\n".join(unknown)
 
 
-@pytest.mark.parametrize(("topic", "named"), [("domain", "dns-zone"), ("rollbak", "rollback")])
+@pytest.mark.parametrize(("topic", "named"), [("apply", "orch deploy"), ("rollbak", "rollback")])
 def test_help_on_an_unknown_command_names_the_right_one(topic: str, named: str) -> None:
     """`orch help WORD` gives the same advice as `orch WORD`."""
     with pytest.raises(UsageError) as raised:
