@@ -9,6 +9,7 @@ from orch_agent.errors import LinkLost
 from orch_agent.runtime import ContainerView
 from orch_agent.task.dependencies import TaskDependencies, from_bytes, to_bytes
 from orch_agent.task.record import TaskRecords
+from orch_model.access.task_access import task_access
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_support.cancellation import TaskGroup
@@ -44,6 +45,35 @@ def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
             await node.until("t2", types.TASK_STATE_RUNNING)
             assert node.worker.controllers["t1"].status.state == types.TASK_STATE_RUNNING
             assert (runtime.requested, runtime.deleted) == (["t2"], [])
+            cancel_controllers(node.worker)
+
+    play(scenario)
+
+
+def test_a_socket_keeps_its_team_while_its_label_is_migrated(tmp_path: Path) -> None:
+    """The old label counts in a record and from an old leader. The migrated task is saved, and restarts nothing."""
+
+    def labelled(label: str) -> objects.Task:
+        task = make_task(state=types.TASK_STATE_RUNNING)
+        task.spec.container.mounts.add(type=types.MOUNT_TYPE_BIND, source="/var/run/docker.sock", target="/socket")
+        task.spec.container.labels[label] = "shop"
+        return task
+
+    async def scenario() -> None:
+        old, migrated = labelled("orch.docker_api_prefix"), labelled("orch.docker_api_team")
+        write_record(tmp_path, old, types.TASK_STATE_RUNNING)
+        runtime = ScriptedNode(there={"t1": ContainerView("t1", UNUSED_PID, now_unix_ms(), None)})
+        async with TaskGroup() as group:
+            node = make_node(tmp_path, group, runtime)
+            await node.worker.runtime_connected()
+            assert task_access(node.worker.controllers["t1"].task) == ("read", "shop")
+            for task in (old, migrated):
+                node.worker.apply_assignments(assigned(task))
+                await asyncio.sleep(0.01)
+                (record,) = node.records.load()
+                assert record.task.spec == task.spec
+                assert task_access(record.task) == ("read", "shop")
+            assert (node.state_of("t1"), runtime.requested, runtime.deleted) == (types.TASK_STATE_RUNNING, [], [])
             cancel_controllers(node.worker)
 
     play(scenario)
