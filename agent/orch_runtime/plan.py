@@ -230,6 +230,6 @@ class Plan(TypedDict):
     #: The cgroup of the container's quota, under which the container's own cgroup is created.
     group: NotRequired[str]
     #: For a sidecar, the ID of its target: the running container whose network namespace it joins. When the target
-    #: exits, the sidecar is killed. The key keeps its old name because a supervisor of 0.2.0 reads it too.
+    #: exits, the sidecar is killed. The key keeps its old name because the previous release's supervisor reads it.
     partner: NotRequired[str]
     log: LogPlan | None

@@ -14,17 +14,12 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.version import VERSION
 from orch_support.text import first_few
 
-#: The previous feature release. This version can upgrade its clusters, and read its state and backups.
+#: The previous feature release. A rolling upgrade starts only from it.
 PREVIOUS_RELEASE: Final = "0.3.0"
 #: The protocol version that agents report when they connect. Increase it when the session protocol changes.
 AGENT_PROTOCOL_VERSION: Final = 6
-#: The first protocol version whose agents apply a route's `redirects`, `headers`, `compress` and `rate_limit`.
-WEB_RULES_PROTOCOL_VERSION: Final = 6
-#: The first protocol version whose agents apply a team's default for user namespaces.
-TEAM_USERNS_PROTOCOL_VERSION: Final = 6
-#: The oldest protocol version that a leader accepts, and the release that introduced it. Change them together.
-OLDEST_AGENT_PROTOCOL_VERSION: Final = 5
-OLDEST_AGENT_RELEASE: Final = "0.2.0"
+#: The oldest protocol version that a leader accepts, which is that of `PREVIOUS_RELEASE`.
+OLDEST_AGENT_PROTOCOL_VERSION: Final = 6
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _NAMED_NODES: Final = 7
 
@@ -66,7 +61,7 @@ def stopped_managers(nodes: Iterable[Node], info: ClusterInfoResponse) -> list[N
 
 
 def with_versions(nodes: Sequence[Node]) -> str:
-    """Formats node names with their versions of orch for a message: "node-1 (0.2.0), node-2 (0.2.0)"."""
+    """Formats node names with their versions of orch for a message: "node-1 (0.3.0), node-2 (0.3.0)"."""
     names = sorted(
         f"{node.description.hostname or node.id} ({node.description.engine.version or 'never connected'})"
         for node in nodes

@@ -12,7 +12,7 @@ from typing import Final, Literal
 _PACKET_BYTES: Final = 4096
 #: The file in the run directory that holds the address of the web UI while orchd listens for it.
 WEB_UI_URL_FILE: Final = "page.url"
-#: The kinds of listener that serve the web UI. The values are those that orchd 0.2.0 sends to its gateway.
+#: The kinds of listener that serve the web UI. The previous release's orchd sends these values to a newer gateway.
 WEB_UI: Final = "page"
 WEB_UI_TLS: Final = "page-tls"
 

@@ -1,7 +1,7 @@
 """The strings that represent a reconcile error in events, filters and problem keys.
 
 An object has a reconcile error while the leader fails to process it. These strings are stored, or sent to nodes of
-other versions, so they keep the word "fault" that 0.2.0 uses.
+other versions, so they keep the older word "fault".
 """
 
 from typing import Final

@@ -18,7 +18,7 @@ ACT_AS_KEY: Final = "orch-act-as-bin"
 #: The metadata key with which a local caller states its login name. The name is only displayed in stacks' histories.
 LOGIN_KEY: Final = "orch-login-bin"
 #: The metadata key that marks a call as coming from the web UI. Its only effect is a label on the address in the audit
-#: log. The value must stay as it is, because managers of version 0.2.0 expect it.
+#: log. The value must stay as it is, because the previous release's managers expect it.
 WEB_UI_KEY: Final = "orch-page"
 
 
@@ -126,7 +126,7 @@ class Caller:
             "id": self.id,
             "cluster": self.cluster_id,
             "role": self.user_role or "",
-            "prefix": self.team,  # the key that managers of 0.2.0 read
+            "prefix": self.team,  # the key that the previous release's managers read
             "not_after": self.not_after_unix_ms,
             "address": self.address,
             "serial": self.serial,

@@ -11,15 +11,12 @@ from typing import Final
 import grpc.aio
 
 from orch_proto import defaults
-from orch_proto.version import VERSION
 from orch_rpc.addresses import Address
 
 #: The server name that clients verify, regardless of the address. Only manager certificates contain it.
 MANAGER_SERVER_NAME: Final = "manager.orch"
 #: The metadata with which a client allows a stale read: the manager may answer from its own state, without a quorum.
 STALE_METADATA: Final = (("orch-stale", "1"),)
-#: The prefix of the client's version in the user-agent header. Managers of version 0.2.0 refuse some calls without it.
-USER_AGENT_PREFIX: Final = "orch/"
 #: The HTTP/2 flow-control window of a stream. It allows about 40 MiB per second at a round-trip time of 25 ms. A
 #: stream that is not read holds this much memory, before any budget can count it (decision 127).
 WINDOW_BYTES: Final = 1 << 20
@@ -43,7 +40,6 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
     ("grpc.min_reconnect_backoff_ms", defaults.CONNECT_TIMEOUT_MS),
     ("grpc.max_reconnect_backoff_ms", defaults.AGENT_BACKOFF_LAST_MS),
     ("grpc.enable_http_proxy", 0),
-    ("grpc.secondary_user_agent", USER_AGENT_PREFIX + VERSION),
     ("grpc.default_authority", "orch"),
 )
 #: Overrides of the client options for an agent's channel to a manager. Keepalive is relaxed because the session has its

@@ -29,7 +29,7 @@ def main() -> None:
     parser.add_argument("--run-dir", type=Path, required=True)
     parser.add_argument("--own-dir", type=Path, help="where the gateway may write (default: the run directory)")
     parser.add_argument("--tls-names", nargs="*", default=[])
-    # A running orchd of 0.2.0 may start a newer gateway, so these two options keep their names.
+    # A running orchd of the previous release may start a newer gateway, so these two options keep their names.
     parser.add_argument("--page-url", dest="web_ui_url", default="")
     parser.add_argument("--page-files", dest="web_ui_files", type=Path, nargs="*", default=[])
     parser.add_argument("--log-level", default="info")

@@ -579,7 +579,7 @@ class ControlServicer:
 
     def WaitSealed(self, request, context):
         """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
-        after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
+        after a restart. The method keeps its name because the previous release's leader calls it on upgraded managers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

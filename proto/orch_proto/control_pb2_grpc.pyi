@@ -104,7 +104,7 @@ class ControlStub:
     UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     WaitSealed: _grpc.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]
     """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
-    after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
+    after a restart. The method keeps its name because the previous release's leader calls it on upgraded managers.
     """
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
     """Moves the cluster's state to another datastore, and returns when all managers use that datastore. The call is
@@ -230,7 +230,7 @@ class ControlAsyncStub(ControlStub):
     UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     WaitSealed: _aio.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]  # type: ignore[assignment]
     """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
-    after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
+    after a restart. The method keeps its name because the previous release's leader calls it on upgraded managers.
     """
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
     """Moves the cluster's state to another datastore, and returns when all managers use that datastore. The call is
@@ -557,7 +557,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.WaitSealedResponse, _abc.Awaitable[_control_pb2.WaitSealedResponse]]:
         """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
-        after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
+        after a restart. The method keeps its name because the previous release's leader calls it on upgraded managers.
         """
 
     @_abc_1.abstractmethod

@@ -582,7 +582,7 @@ class RouteCounts(_message.Message):
     """
     waiting: _builtins.int
     """For a revision: how many of `in_flight` have no response yet, and how many of those have waited for
-    ANALYSIS_OVERDUE_MS. Nodes of 0.2.0 report neither these two, nor `abandoned` or `client_errors`.
+    ANALYSIS_OVERDUE_MS.
     """
     overdue: _builtins.int
     client_errors: _builtins.int

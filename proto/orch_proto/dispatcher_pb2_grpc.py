@@ -196,7 +196,7 @@ class RelayServicer:
     def HandOverVolumes(self, request, context):
         """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
         volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
-        version 0.2.0 calls it on an upgraded leader.
+        the previous release calls it on an upgraded leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -82,7 +82,7 @@ class RelayStub:
     HandOverVolumes: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]
     """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
     volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
-    version 0.2.0 calls it on an upgraded leader.
+    the previous release calls it on an upgraded leader.
     """
 
 @_typing.type_check_only
@@ -107,7 +107,7 @@ class RelayAsyncStub(RelayStub):
     HandOverVolumes: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]  # type: ignore[assignment]
     """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
     volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
-    version 0.2.0 calls it on an upgraded leader.
+    the previous release calls it on an upgraded leader.
     """
 
 class RelayServicer(metaclass=_abc_1.ABCMeta):
@@ -171,7 +171,7 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_dispatcher_pb2.HandOverVolumesResponse, _abc.Awaitable[_dispatcher_pb2.HandOverVolumesResponse]]:
         """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
         volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
-        version 0.2.0 calls it on an upgraded leader.
+        the previous release calls it on an upgraded leader.
         """
 
 def add_RelayServicer_to_server(servicer: RelayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1460,11 +1460,8 @@ class UsageResult(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     SERIES_FIELD_NUMBER: _builtins.int
     DISK_SIZE_BYTES_FIELD_NUMBER: _builtins.int
-    COUNTS_REQUESTS_FIELD_NUMBER: _builtins.int
     HOURLY_SERIES_FIELD_NUMBER: _builtins.int
     disk_size_bytes: _builtins.int
-    counts_requests: _builtins.bool
-    """True in every answer to DETAIL_REQUESTS, because clients of version 0.2.0 treat an answer without it as an error."""
     @_builtins.property
     def node(self) -> Global___UsageSeries: ...
     @_builtins.property
@@ -1479,12 +1476,11 @@ class UsageResult(_message.Message):
         node: Global___UsageSeries | None = ...,
         series: _abc.Iterable[Global___UsageSeries] | None = ...,
         disk_size_bytes: _builtins.int = ...,
-        counts_requests: _builtins.bool = ...,
         hourly_series: _abc.Iterable[Global___UsageSeries] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_requests", b"counts_requests", "disk_size_bytes", b"disk_size_bytes", "hourly_series", b"hourly_series", "node", b"node", "series", b"series"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_size_bytes", b"disk_size_bytes", "hourly_series", b"hourly_series", "node", b"node", "series", b"series"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

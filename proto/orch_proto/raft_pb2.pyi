@@ -446,7 +446,7 @@ class RaftMessageBatch(_message.Message):
     sender_address: _builtins.str
     """The sender's address. It is set in the first batch of a stream, because a joining member knows no addresses yet."""
     wants_ack: _builtins.bool
-    """Asks for a `RaftStreamAck`, for flow control. Managers of version 0.2.0 ignore it."""
+    """Asks for a `RaftStreamAck`, for flow control."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMessage]: ...
     def __init__(

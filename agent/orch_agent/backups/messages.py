@@ -7,8 +7,6 @@ import msgspec
 from orch_agent.volumes.messages import Size
 from orch_support.helper_protocol import Message
 
-#: A running orchd of 0.2.0 executes `orch_agent.backups.launcher`, and would take its exit status for restic's. So no
-#: module may have that name.
 RESTIC_HELPER: Final = "orch_agent.backups.restic_helper"
 RSYNC_HELPER: Final = "orch_agent.backups.snapshots.rsync_helper"
 FILES_HELPER: Final = "orch_agent.backups.files_helper"

@@ -154,11 +154,10 @@ class OpeningsMonitor:
 
     def _addresses(self) -> frozenset[str]:
         """Returns the addresses of the other nodes, or the best guess until a leader has sent them."""
-        assigned, membership = self._assigned(), self._membership()
-        addresses = assigned.node_addresses
+        addresses, membership = self._assigned().node_addresses, self._membership()
         if not addresses:
             managers = (parse_address(manager).host for manager in membership.managers)
-            addresses = self._openings.record.addresses.union(filter(is_remote_address, (*assigned.peers, *managers)))
+            addresses = self._openings.record.addresses.union(filter(is_remote_address, managers))
         return addresses - {membership.data_path_address}
 
     def _facts(self) -> FirewallFacts:

@@ -25,7 +25,7 @@ _memmem: Final = function("memmem", c_char_p, c_size_t, c_char_p, c_size_t, resu
 def partial_records(block: Block) -> Iterator[int]:
     """Yields the offsets of a block's records that may be a non-final part of a split line, without parsing any.
 
-    The runtime marks such records with a tab. orch 0.2.0 did not, but it split only long lines.
+    The runtime marks such records with a tab. Logs that orch 0.2.0 wrote have no tabs, and only long lines are split.
     """
     data, end = block
     tab = -1

@@ -50,7 +50,7 @@ class RequestHistory:
 
     def answer(self, call: UsageCall) -> UsageResult:
         """Returns the request counts of the call's service over the call's period. Empty if none are recorded."""
-        result = UsageResult(counts_requests=True)
+        result = UsageResult()
         if call.service_id in self._tiers:
             tier, steps, parts = select_steps(self._tiers[call.service_id], call)
             if steps:

@@ -49,10 +49,7 @@ def new_tiers(columns: int) -> list[Tier]:
 
 
 def serialise_tiers(subjects: Iterable[Sequence[UsageSeries]]) -> bytes:
-    """Serialises a history for saving. Each subject, such as a task, has one series for each of its tiers.
-
-    The hourly series have a field of their own, so that orch 0.2.0 can read the rest if an upgrade is undone.
-    """
+    """Serialises a history for saving. Each subject, such as a task, has one series for each of its tiers."""
     saved = UsageResult()
     for fine, coarse, hourly in subjects:
         saved.series.extend([fine, coarse])

@@ -55,8 +55,6 @@ def from_bytes(data: bytes) -> TaskDependencies:
         google.protobuf.message.DecodeError: the data is not valid.
     """
     items = [change.assignment for change in dispatcher.AssignmentSet.FromString(data).changes]
-    # A task must never mount a registry login, even if orch 0.1.0 saved one among the task's secrets.
-    items = [item for item in items if not item.secret.spec.registry]
     return TaskDependencies(
         networks={item.network.id: item.network for item in items if item.HasField("network")},
         secrets={item.secret.id: item.secret for item in items if item.HasField("secret")},

@@ -9,8 +9,7 @@ def group_of(teams: TeamsByName, owner: str) -> str:
     team = teams.get(owner)
     if team is None or not has_quota(team):
         return ""
-    # A team that was a name prefix in orch 0.1.0 keeps that name here, because running tasks may still be in its
-    # cgroup.
+    # A team with a `former_prefix` keeps that name here, because an upgrade must not move its tasks to another cgroup.
     return GROUP_PREFIX + (team.former_prefix or team.name)
 
 

@@ -110,8 +110,7 @@ def read_request(values: object) -> BuildRequest:
     Raises:
         BuildError: the client uses another version of the protocol, or a field has the wrong type.
     """
-    # A client of orch 0.2.0 sends version 1 if its request uses none of the fields that were added later.
-    if not isinstance(values, dict) or values.get("version") not in (1, protocol.VERSION):
+    if not isinstance(values, dict) or values.get("version") != protocol.VERSION:
         raise BuildError(
             "the client uses a different version of the build protocol than this node; use matching versions of orch"
         )

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from orch_runtime.supervisor.core import Supervisor
 
-#: The name of the socket. It must not change, because a supervisor of 0.2.0 may be waiting under this name.
+#: The name of the socket. It must not change, because the previous release's supervisor may be waiting under it.
 _SOCKET_NAME = "handover.sock"
 _TAKEN = b"taken"
 _RESPONSE_TIMEOUT_S = 10.0

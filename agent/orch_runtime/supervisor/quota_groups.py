@@ -1,13 +1,11 @@
 """Quota groups: the parent cgroups that limit the total memory and processes of each quota's containers.
 
-See decision 45. A group is named by its path below the runtime's parent cgroup, such as `q-shop`. It is created on
+See decision 45. A group lies directly below the runtime's parent cgroup, such as `q-shop`. It is created on
 first use and stays for as long as its quota exists, because the pages of a tmpfs outlive their writers and remain
 charged to the group.
 
 The agent's helper processes have a leaf cgroup for each owner (decision 127), which lies inside the owner's quota group
 if there is one.
-
-Quotas do not nest, but a container that 0.1.0 started may still run in a group like `q-shop/q-shop-eu`.
 """
 
 from __future__ import annotations
@@ -35,14 +33,14 @@ _MEMORY_BYTES_MAX = 1 << 60
 
 
 def check_group(group: object) -> str:
-    """Validates the path of a quota's cgroup, such as `q-shop`, and returns it. "" means no quota.
+    """Validates the name of a quota's cgroup, such as `q-shop`, and returns it. "" means no quota.
 
-    Raises InvalidConfig unless every part of the path starts with `GROUP_PREFIX`.
+    Raises InvalidConfig unless the name is a single path component that starts with `GROUP_PREFIX`.
     """
     if group == "":
         return ""
-    if not isinstance(group, str) or not all(part.startswith(GROUP_PREFIX) for part in group.split("/")):
-        raise InvalidConfig("group", f"must be a path whose parts start with {GROUP_PREFIX}")
+    if not isinstance(group, str) or not group.startswith(GROUP_PREFIX) or "/" in group:
+        raise InvalidConfig("group", f"must be a name that starts with {GROUP_PREFIX}")
     return group
 
 
@@ -54,7 +52,7 @@ class QuotaGroups:
 
     def __init__(self, cgroups: CgroupBackend) -> None:
         self._cgroups = cgroups
-        #: Each quota's memory limit in bytes (-1 for unlimited), by the path of its group. It is None until the agent
+        #: Each quota's memory limit in bytes (-1 for unlimited), by the name of its group. It is None until the agent
         #: connects, and existing groups keep their limits until then.
         self._limits: dict[str, int] | None = None
         #: When the cgroup for each owner's helpers was last requested, on the monotonic clock.
@@ -63,7 +61,7 @@ class QuotaGroups:
     def set_limits(self, limits: dict[str, int]) -> None:
         """Replaces the memory limits of all quotas, and applies them to the quotas' existing cgroups.
 
-        `limits` maps the path of each quota's cgroup to bytes. The cgroups that it omits lose their limits, and are
+        `limits` maps the name of each quota's cgroup to bytes. The cgroups that it omits lose their limits, and are
         removed once they are empty.
         """
         self._limits = limits
@@ -85,12 +83,9 @@ class QuotaGroups:
         """
         if not group or not self._cgroups.version:
             return ""
-        path = ""
-        for part in group.split("/"):
-            self._cgroups.create_parent(path + part)
-            self._limit(path + part)
-            path += f"{part}/"
-        return path
+        self._cgroups.create_parent(group)
+        self._limit(group)
+        return f"{group}/"
 
     def helper_paths(self, group: str) -> list[str]:
         """Returns the cgroup directories for a helper whose files are charged to the quota `group`, which may be ""."""
@@ -156,10 +151,7 @@ class QuotaGroups:
     def _limit(self, group: str) -> None:
         if self._limits is None:
             return
-        # Match quotas by the last part of the path only, so that containers in a nested group from 0.1.0 stay limited.
-        name = os.path.basename(group)
-        limits = [limit for path, limit in self._limits.items() if os.path.basename(path) == name]
-        memory_bytes = min(limits[0], _MEMORY_BYTES_MAX) if limits else -1
+        memory_bytes = min(self._limits.get(group, -1), _MEMORY_BYTES_MAX)
         pids = min(read_number(f"/proc/sys/kernel/{file}") for file in ("pid_max", "threads-max")) // 2
         try:
             self._cgroups.set_limits(
@@ -167,7 +159,7 @@ class QuotaGroups:
                 {
                     "memory_bytes": memory_bytes,
                     "memory_swap_bytes": max(2 * memory_bytes, -1),
-                    "pids_max": pids if limits else -1,
+                    "pids_max": pids if group in self._limits else -1,
                 },
             )
         except KernelError as error:
@@ -175,7 +167,7 @@ class QuotaGroups:
                 raise
             # Only cgroup v1 refuses a limit below the usage. Version 2 kills processes instead.
             raise SupervisorRefused(
-                f"the tasks of the quota for {name.removeprefix(GROUP_PREFIX)}* use more memory on this node than it "
+                f"the tasks of the quota for {group.removeprefix(GROUP_PREFIX)} use more memory on this node than it "
                 "allows; delete files from their tmpfs volumes, or raise the quota"
             ) from error
 

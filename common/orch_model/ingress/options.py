@@ -259,7 +259,7 @@ _ROWS: Final = (
 )
 #: The route options by name. ``host`` is also a key of a route, but is not listed here.
 ROUTE_OPTIONS: Final = {row.name: row for row in _ROWS}
-#: The options with which the proxy does the work of a web server. Nodes of orch 0.2.0 do not know them.
+#: The options with which the proxy does the work of a web server.
 WEB_RULES: Final = ("redirects", "headers", "compress", "rate_limit")
 
 

@@ -115,8 +115,8 @@ def known_ports(revision: AnyRevision, tasks: Iterable[Task]) -> ListeningPorts 
 
 
 def _shows_ports(task: Task, revision: AnyRevision) -> bool:
-    # A task that reports no port may have yet to open one, or have an agent from 0.2.0. Its empty list counts only if
-    # all the ports that it waited for have stayed closed.
+    # A task that reports no port may have yet to open one. Its empty list counts only if all the ports that it waited
+    # for have stayed closed.
     has_none = task.HasField("port_wait") and task.status.closed_ports == task.port_wait.ports
     if not task.running_since_unix_ms or not (task.status.listening_ports or has_none):
         return False

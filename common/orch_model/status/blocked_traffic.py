@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
-from orch_model.compatibility import is_newer
 from orch_model.ingress.listing import service_routes
 from orch_model.services.task_counts import down_nodes
 from orch_model.status.problem import ClusterProblem, Impact, Severity, sentence
@@ -21,8 +20,6 @@ PORTS: Final = "ports"
 PROXY: Final = "proxy"
 #: The subject of the problem that a node's tasks cannot connect out.
 EGRESS: Final = "egress"
-#: The first version that takes part in the leader's checks. Older agents would also query their name servers.
-_FIRST_VERSION: Final = "0.3.0.dev0"
 _ASK_ADMIN: Final = "ask an administrator to look at the firewall"
 
 
@@ -34,7 +31,7 @@ def is_checked(node: Node) -> bool:
     description = node.description
     if description.problems or description.stop_reason:
         return False
-    return bool(description.data_path_address) and not is_newer(_FIRST_VERSION, description.engine.version)
+    return bool(description.data_path_address)
 
 
 def problems_of_joining(node_ids: Collection[str], problems: Iterable[NetworkProblem]) -> list[NetworkProblem]:

@@ -11,8 +11,6 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.tables import StoreReader
-from orch_model.compatibility import WEB_RULES_PROTOCOL_VERSION, with_versions
-from orch_model.ingress.options import WEB_RULES
 from orch_model.ingress.routes_and_ports import ports_among, routes_among
 from orch_model.ingress.syntax import route_name
 from orch_model.services.constraints import constraints_of, first_violated
@@ -79,30 +77,6 @@ def check_route_nodes(
                 what, reason, "remove that port or its owner, in this deploy (--prune) or before it", route=new_route
             )
     return _node_warnings(nodes, new_route, what) if new_route else []
-
-
-def check_web_rule_support(
-    reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], what: str
-) -> None:
-    """Refuses a route that gets an option such as `rate_limit` while an ingress node is too old to apply it.
-
-    Raises:
-        FailedPrecondition: an ingress node runs an older version of orch, and would ignore the option.
-    """
-    had = {each for _, item in writes if item for each in _web_rules_of(item.spec)}
-    added = next((each for spec, _ in writes for each in _web_rules_of(spec) if each not in had), None)
-    if added is None:
-        return
-    connected = (node for node in ingress_nodes(reader) if node.description.engine.version)
-    if old := [node for node in connected if node.description.engine.protocol_version < WEB_RULES_PROTOCOL_VERSION]:
-        route, option = added
-        reason = f"the route {route} has {option}, which these ingress nodes would ignore: {with_versions(old)}"
-        raise FailedPrecondition(what, reason, "upgrade them first with `orch node upgrade`", route=route)
-
-
-def _web_rules_of(spec: ServiceSpec) -> list[tuple[str, str]]:
-    """Returns (route, option) for each of the `WEB_RULES` that a service's routes have."""
-    return [(route_name(route), name) for route in spec.endpoint.routes for name in WEB_RULES if getattr(route, name)]
 
 
 def _blocks_proxy(spec: ServiceSpec, port: PortConfig, nodes: Iterable[Node]) -> bool:

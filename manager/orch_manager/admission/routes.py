@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import NamedTuple
 
-from orch_manager.admission.route_nodes import check_route_nodes, check_web_rule_support
+from orch_manager.admission.route_nodes import check_route_nodes
 from orch_manager.state.dns_zones import lacks_zone, zone_advice
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
@@ -91,9 +91,8 @@ def admit_routes(
                 warnings += _check_certificate(problem_of, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
             after.add(claim)
-        if not request.is_rollback:  # The removal of a DNS zone, or an old node, must not prevent a rollback.
+        if not request.is_rollback:  # The removal of a DNS zone must not prevent a rollback.
             _check_wildcards(reader, new, before, after, what)
-            check_web_rule_support(reader, writes, what)
         _check_redirects(after, {claim.route.host for claim in (*old, *new)}, what)
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))

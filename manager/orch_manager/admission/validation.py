@@ -353,9 +353,7 @@ def secret(spec: SecretSpec, *, needs_content: bool = True) -> Problems:
         yield "it has no content"
     yield from _template(spec)
     if spec.registry:
-        yield (
-            "a secret cannot contain a registry login: upgrade this client, and use orch login, or --with-registry-auth"
-        )
+        yield ("a secret cannot contain a registry login: use orch login, or --with-registry-auth")
 
 
 def _template(spec: SecretSpec | ConfigSpec) -> Problems:

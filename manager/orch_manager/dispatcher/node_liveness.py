@@ -30,7 +30,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import EVENTS_PER_ITERATION, Resync, Watch
-from orch_model.compatibility import OLDEST_AGENT_PROTOCOL_VERSION, OLDEST_AGENT_RELEASE, is_newer
+from orch_model.compatibility import OLDEST_AGENT_PROTOCOL_VERSION, PREVIOUS_RELEASE, is_newer
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage
 from orch_proto.objects_pb2 import (
@@ -474,8 +474,9 @@ def _check_agent_version(node_id: str, description: NodeDescription) -> None:
     if engine.version and engine.protocol_version < OLDEST_AGENT_PROTOCOL_VERSION:
         raise FailedPrecondition(
             f"cannot attach node {node_id}",
-            f"it runs orch {engine.version}, and this cluster needs {OLDEST_AGENT_RELEASE} or later",
-            f"install orch {OLDEST_AGENT_RELEASE} on this node and restart orchd, then run `orch node upgrade`",
+            f"it runs orch {engine.version}, and this cluster needs {PREVIOUS_RELEASE} or later",
+            "stop orch on this node, install the managers' version and start orch again; "
+            "see the offline upgrade in docs/guides/upgrade.md",
         )
 
 

@@ -39,7 +39,7 @@ _log = loggers.get("manager")
 _SETTLE_POLLS: Final = 200
 #: A background service of the leader, such as membership reconciliation. It runs until it is cancelled.
 type LeaderService = Callable[[], Coroutine[Any, Any, None]]
-#: The old names of the control loops that were renamed since 0.2.0. The metric label ``stage`` keeps these values.
+#: The values of the metric label ``stage`` that differ from their control loop's name. Users' queries rely on them.
 _STAGE_LABELS = {
     "error rate analyzer": "request judge",
     "route and port mover": "entrance mover",

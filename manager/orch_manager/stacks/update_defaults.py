@@ -155,7 +155,7 @@ def _listens(reader: StoreReader, main: Member) -> bool:
 def _keep_stored_defaults(spec: ServiceSpec, stored: ServiceSpec) -> None:
     """Keeps Swarm's defaults where the stored spec spells them out, so that leaving them out is not a change.
 
-    Docker's clients and orch 0.2.0 store them for every ``update_config``.
+    Docker's clients store them for every ``update_config``, and the specs that orch 0.2.0 stored have them too.
     """
     for key in KEYS:
         if key.get(stored) == key.swarm_default and not key.get(spec):

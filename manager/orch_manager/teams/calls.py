@@ -45,7 +45,6 @@ from orch_model.access.privileges import BIND, is_below, normalize
 from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import ADMINISTRATORS, starts_with_team, stated_team
-from orch_model.compatibility import TEAM_USERNS_PROTOCOL_VERSION, with_versions
 from orch_model.images.image_mounts import all_images
 from orch_model.services.task_counts import down_nodes
 from orch_proto import defaults
@@ -298,13 +297,6 @@ def _userns_warnings(reader: StoreReader, old: Team, team: Team, *, has_adopted:
         yield (
             f"only new tasks of team {team.name} run {'with' if team.userns else 'without'} a user namespace; "
             "to replace the running tasks of a service, run: orch service update --force SERVICE"
-        )
-    connected = (node for node in reader.all(Node) if node.description.engine.version)
-    outdated = [node for node in connected if node.description.engine.protocol_version < TEAM_USERNS_PROTOCOL_VERSION]
-    if team.userns and outdated:
-        yield (
-            f"the tasks of team {team.name} get no user namespace on {with_versions(outdated)}; "
-            "upgrade these nodes with orch node upgrade, and then replace those tasks"
         )
 
 

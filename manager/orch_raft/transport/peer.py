@@ -73,30 +73,24 @@ class _FlowControl:
             TimeoutError: The peer did not accept or acknowledge the batch in time.
         """
         self._unacknowledged += 1
-        if self._ack is None:
-            # A manager of version 0.2.0 never acknowledges, so flow control starts with the first acknowledgement.
-            await self._write_asking_for_ack(batch)
-        elif self._ack.done() and self._unacknowledged >= self._window:
-            await self._write_asking_for_ack(batch)
-            written_s = time.monotonic()
-            async with asyncio.timeout(_ACK_TIMEOUT_S):
-                await self._ack
-            is_slow = time.monotonic() - written_s > _SLOW_ACK_S
-            self._window = 1 if is_slow else min(2 * self._window, _MAX_WINDOW)
-            self._unacknowledged = 0
-        else:
+        if self._unacknowledged < self._window:
             await self._write(batch)
+            return
+        batch.wants_ack = True
+        # Start the read before the write. If this manager's own event loop is slow, their delays then overlap.
+        self._ack = asyncio.create_task(self._read_ack(), name="raft-ack")
+        await self._write(batch)
+        written_s = time.monotonic()
+        async with asyncio.timeout(_ACK_TIMEOUT_S):
+            await self._ack
+        is_slow = time.monotonic() - written_s > _SLOW_ACK_S
+        self._window = 1 if is_slow else min(2 * self._window, _MAX_WINDOW)
+        self._unacknowledged = 0
 
     def close(self) -> None:
         """Stops waiting for an acknowledgement."""
         if self._ack is not None:
             self._ack.cancel()
-
-    async def _write_asking_for_ack(self, batch: raft_pb2.RaftMessageBatch) -> None:
-        batch.wants_ack = True
-        # Start the read before the write. If this manager's own event loop is slow, their delays then overlap.
-        self._ack = asyncio.create_task(self._read_ack(), name="raft-ack")
-        await self._write(batch)
 
     async def _write(self, batch: raft_pb2.RaftMessageBatch) -> None:
         async with asyncio.timeout(_WRITE_TIMEOUT_S):

@@ -310,9 +310,16 @@ def test_a_request_contains_no_secret() -> None:
 
 
 def test_a_client_without_credentials_is_not_asked() -> None:
-    """A client of 0.2.0 sends such a request with version 1."""
-    client = ClientCredentials(read_request({"version": 1}), lambda _kind, question: pytest.fail(f"asked {question}"))
+    """Its request says that it has none."""
+    request = read_request({"version": protocol.VERSION})
+    client = ClientCredentials(request, lambda _kind, question: pytest.fail(f"asked {question}"))
     assert (client.secret("s"), client.has_agent("a"), client.login("r")) == (None, False, None)
+
+
+def test_a_request_of_another_version_is_refused() -> None:
+    """The node cannot know what such a client expects."""
+    with pytest.raises(BuildError, match="different version"):
+        read_request({"version": protocol.VERSION - 1})
 
 
 def test_a_request_is_typed_but_need_not_be_utf_8(tmp_path: Path) -> None:

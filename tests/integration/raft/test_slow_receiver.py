@@ -50,14 +50,6 @@ class Service(RaftService, RaftServicer):
     """Leaves the membership calls unimplemented."""
 
 
-class ServiceWithoutAcks(Service):
-    """Never acknowledges a batch, like a manager of version 0.2.0."""
-
-    async def Stream(self, request_iterator: Any, context: Any) -> Any:  # noqa: N802
-        async for _ in super().Stream(request_iterator, context):
-            pass
-
-
 @asynccontextmanager
 async def sending_to(service: Service, directory: Path) -> AsyncIterator[GrpcTransport]:
     """Serves `service` as member 1, and yields the transport of member 2."""
@@ -76,10 +68,10 @@ async def sending_to(service: Service, directory: Path) -> AsyncIterator[GrpcTra
         await server.stop(None)
 
 
-async def overwhelm(service_class: type[Service], directory: Path) -> SlowReceiver:
+async def overwhelm(directory: Path) -> SlowReceiver:
     """Sends ten messages for each turn of the receiver, and then lets the receiver catch up."""
     receiver: Any = SlowReceiver()
-    async with sending_to(service_class(receiver, Mock()), directory) as transport:
+    async with sending_to(Service(receiver, Mock()), directory) as transport:
         for index in range(MESSAGES):
             transport.send([Message(MessageKind.READ_INDEX, 2, 1, term=1, index=index)])
             await until(lambda: bool(receiver.batches), "the stream is open")
@@ -96,18 +88,8 @@ def test_a_slow_receiver_gets_fewer_and_larger_batches(tmp_path: Path) -> None:
     """No backlog builds up in the stream, behind which a follower's reads would wait until they time out."""
 
     async def scenario() -> None:
-        receiver = await overwhelm(Service, tmp_path)
+        receiver = await overwhelm(tmp_path)
         assert receiver.received() == list(range(MESSAGES))
         assert len(receiver.batches) < MESSAGES / 2
-
-    run(scenario)
-
-
-def test_a_receiver_that_never_acknowledges_gets_every_message(tmp_path: Path) -> None:
-    """During an upgrade, a manager does not wait for the acknowledgements of a manager that sends none."""
-
-    async def scenario() -> None:
-        receiver = await overwhelm(ServiceWithoutAcks, tmp_path)
-        assert receiver.received() == list(range(MESSAGES))
 
     run(scenario)

@@ -26,7 +26,7 @@ from support.runtime.client import RuntimeClient
 from support.runtime.runtime_node import RuntimeNode, wait_for
 
 MIB = 1 << 20
-OUTER, INNER = "q-shop", "q-shop/q-shop-eu"
+GROUP = "q-shop"
 SLEEP = "exec sleep 500"
 #: Joins cgroups, and fills as much memory as its input says.
 HELPER = """
@@ -83,18 +83,18 @@ def start_helper(client: RuntimeClient, **target: str) -> subprocess.Popen[bytes
 
 
 def test_pages_count_after_their_writers_exit(node: RuntimeNode, client: RuntimeClient, shared: Path) -> None:
-    """Files in a tmpfs count against every enclosing quota, also while it has no container. A raised quota applies."""
-    set_groups(client, {OUTER: 8, INNER: -1})
-    assert node.run_to_completion(client, plan_in(node, INNER, shared, fill("a", 5)))[0].exit_code == 0
-    assert node.run_to_completion(client, plan_in(node, OUTER, shared, fill("b", 12)))[0].oom_killed
-    set_groups(client, {OUTER: 32, INNER: -1})
-    assert node.run_to_completion(client, plan_in(node, INNER, shared, fill("b", 12)))[0].exit_code == 0
+    """Files in a tmpfs count against the quota, also while it has no container. A raised quota applies."""
+    set_groups(client, {GROUP: 8})
+    assert node.run_to_completion(client, plan_in(node, GROUP, shared, fill("a", 5)))[0].exit_code == 0
+    assert node.run_to_completion(client, plan_in(node, GROUP, shared, fill("b", 12)))[0].oom_killed
+    set_groups(client, {GROUP: 32})
+    assert node.run_to_completion(client, plan_in(node, GROUP, shared, fill("b", 12)))[0].exit_code == 0
 
 
 def test_groups_survive_the_supervisor(node: RuntimeNode, client: RuntimeClient, shared: Path) -> None:
     """A new supervisor keeps a group's containers and limits. Removing the quota lifts the limit while they run."""
-    set_groups(client, {OUTER: 8})
-    running = client.run(plan_in(node, OUTER, shared, SLEEP))
+    set_groups(client, {GROUP: 8})
+    running = client.run(plan_in(node, GROUP, shared, SLEEP))
     old = node.pids()["supervisor"]
     os.kill(old, signal.SIGKILL)
     wait_for(lambda: not Path(f"/proc/{old}").exists(), "the exit of the supervisor")
@@ -108,8 +108,8 @@ def test_groups_survive_the_supervisor(node: RuntimeNode, client: RuntimeClient,
 @pytest.mark.parametrize("is_paused", [False, True])
 def test_helper_is_charged(node: RuntimeNode, client: RuntimeClient, shared: Path, *, is_paused: bool) -> None:
     """A helper that exceeds the limit is killed and the container is not. A paused container does not freeze it."""
-    set_groups(client, {OUTER: 8})
-    running = client.run(plan_in(node, OUTER, shared, SLEEP))
+    set_groups(client, {GROUP: 8})
+    running = client.run(plan_in(node, GROUP, shared, SLEEP))
     if is_paused:
         client.pause(running.id)
     with start_helper(client, id=running.id) as helper:
@@ -149,21 +149,21 @@ def test_helpers_die_within_their_owners_limits(
 ) -> None:
     """The kernel enforces each owner's limit and a team's quota, and spares the team's task. The error names them."""
     monkeypatch.setattr(defaults, "HELPER_MEMORY_BYTES", 32 * MIB)
-    set_groups(client, {OUTER: 16})
-    running = client.run(plan_in(node, OUTER, shared, SLEEP))
+    set_groups(client, {GROUP: 16})
+    running = client.run(plan_in(node, GROUP, shared, SLEEP))
     limits = {"shop": "quota of team shop", "blog": "team blog on this node is 32M", "": "administrators .* is 32M"}
     for team, limit in limits.items():
-        stat_in_helper(node, Owner(team), {"shop": OUTER})
+        stat_in_helper(node, Owner(team), {"shop": GROUP})
         with pytest.raises(RelayFailed, match=f"it ran out of memory: .*{limit}"):
-            stat_in_helper(node, Owner(team), {"shop": OUTER}, path_mib=80)
+            stat_in_helper(node, Owner(team), {"shop": GROUP}, path_mib=80)
     assert client.state(running.id).status != names.STATUS_EXITED
     controllers, unified = read_cgroup_mounts()
     parent = Path(controllers.get("memory", unified) + node.cgroup_parent)
-    for leaf in (f"{OUTER}/helpers-team-shop", "helpers-team-blog", "helpers-administrators"):
+    for leaf in (f"{GROUP}/helpers-team-shop", "helpers-team-blog", "helpers-administrators"):
         assert Placement(Owner(), (str(parent / leaf),)).oom_kills() == 1
 
 
 def test_group_cannot_leave_the_parent(node: RuntimeNode, client: RuntimeClient, shared: Path) -> None:
-    """Every part of a group's path must be a group."""
+    """A group's name is a single path component."""
     with pytest.raises(InvalidConfig):
         client.run(plan_in(node, "q-a/../..", shared, SLEEP))

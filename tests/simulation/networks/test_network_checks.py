@@ -103,17 +103,16 @@ def test_a_busy_node_neither_causes_nor_clears_a_problem() -> None:
     run(main())
 
 
-def test_old_and_rootless_nodes_are_left_out() -> None:
-    """An old agent would query its name servers, and a rootless node has no overlay."""
+def test_rootless_nodes_are_left_out() -> None:
+    """A rootless node has no overlay."""
 
     async def main() -> None:
         cluster = SimulatedCluster(1)
-        current, old, _rootless = cluster.agents
-        current.description.data_path_address, old.description.data_path_address = "192.0.2.1", "192.0.2.2"
-        old.description.engine.version = "0.2.0"
+        first, second, _rootless = cluster.agents
+        first.description.data_path_address, second.description.data_path_address = "192.0.2.1", "192.0.2.2"
         await cluster.start()
         await asyncio.sleep(40)
-        assert [agent.network_checks for agent in cluster.agents] == [1, 0, 0]
+        assert [agent.network_checks > 0 for agent in cluster.agents] == [True, True, False]
         await cluster.finish()
 
     run(main())

@@ -161,7 +161,7 @@ def test_a_late_replacement_costs_no_look_at_other_tasks() -> None:
 
 @pytest.mark.parametrize("task_id", ["elasticsearch".ljust(ID_LENGTH, "0"), "\u00e9" * ID_LENGTH])
 def test_a_worker_cannot_choose_the_id_of_a_replacement(task_id: str) -> None:
-    """A chosen ID could capture a name. Nodes of 0.2.0 choose IDs too, so the leader replaces their tasks itself."""
+    """A chosen ID could capture a name. The leader refuses it, and replaces the task itself."""
 
     async def scenario() -> None:
         cluster = await running_cluster()

@@ -12,7 +12,7 @@ from orch_proto.control_pb2 import ClusterInfoRequest
 from orch_proto.dispatcher_pb2 import TrafficReport
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import WrongPasswords
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.errors import InvalidArgument
 from support.simulation.reports import snapshot
 from support.simulation.route_harness import EVIL, SHOP, World, simulated, web
 
@@ -41,23 +41,6 @@ async def test_the_options_restart_no_task_and_return_with_a_rollback(world: Wor
     redirects = {f"/{number}": "/new" for number in range(defaults.ROUTE_PATH_REDIRECTS)}
     with pytest.raises(InvalidArgument, match="4352 redirects"):
         await world.create("big", *({"host": f"h{n}.test", "port": 80, "redirects": redirects} for n in range(17)))
-
-
-@simulated
-async def test_an_option_is_refused_while_an_ingress_node_would_ignore_it(world: World) -> None:
-    """A node that serves no routes may be old, and a route may keep the options that it has."""
-    engine = world.cluster.agents[1].description.engine
-    engine.version, engine.protocol_version = "0.2.0", 5
-    await world.cluster.stop()
-    await world.cluster.start()
-    await asyncio.sleep(20)
-    await world.deploy(web=web("a.test"))
-    with pytest.raises(FailedPrecondition, match=r"a\.test has redirects.*node1 \(0\.2\.0\).*orch node upgrade"):
-        await world.deploy(web=web(ALL_OPTIONS))
-    await world.configure(ingress={"constraints": ["node.hostname==node0"]})
-    await world.deploy(web=web(ALL_OPTIONS))
-    await world.configure(ingress={})
-    await world.deploy(web=web(f"{ALL_OPTIONS}, b.test"))
 
 
 @simulated

@@ -65,24 +65,21 @@ def simulated(scenario: Callable[[TeamCluster], Awaitable[None]]) -> Callable[[]
 
 @simulated
 async def test_only_a_new_team_gets_user_namespaces_unasked(cluster: TeamCluster) -> None:
-    """A request without the setting, as from an old client, keeps it. Nodes that would ignore it are named."""
+    """A request without the setting keeps it, also for a team that was stored without it."""
 
-    def as_in_the_previous_release(transaction: Any) -> None:
+    def clear_the_setting(transaction: Any) -> None:
         stored = transaction.edit(Cluster, cluster_of(transaction).id)
         stored.teams["shop"].ClearField("userns")
         transaction.update(stored)
-        node = transaction.edit(Node, "node0")
-        node.description.engine.version, node.description.engine.protocol_version = "0.2.0", 5
-        transaction.update(node)
 
     for name, settings in (("shop", {}), ("shop", {"tasks": 9}), ("blog", {"userns": False}), ("blog", {})):
         assert not (await set_team(cluster, name, **settings)).warnings
         assert all_teams(cluster.store)[name].userns == (name == "shop")
-    await cluster.store.update(as_in_the_previous_release, reason="test")
+    await cluster.store.update(clear_the_setting, reason="test")
     await set_team(cluster, tasks=10)
     assert not all_teams(cluster.store)["shop"].userns
-    (warning,) = (await set_team(cluster, userns=True)).warnings
-    assert "(0.2.0); upgrade these nodes" in warning
+    await set_team(cluster, userns=True)
+    assert all_teams(cluster.store)["shop"].userns
 
 
 @simulated

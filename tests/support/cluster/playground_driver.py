@@ -22,8 +22,6 @@ from orch_playground.layout import Layout, NodeLayout
 from orch_playground.power import MODULES, processes_of, processes_of_part
 from orch_playground.processes import ProcessId, identify
 from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, specs_pb2, types_pb2
-from orch_proto.version import VERSION
-from orch_rpc.channels import USER_AGENT_PREFIX
 from support.process_state import in_network_namespace
 
 ORCH = Path(sys.executable).with_name("orch")
@@ -319,9 +317,7 @@ class Playground:
     def _call[T](node: NodeLayout, call: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
         if not node.manager_socket.exists():
             return None
-        # The manager refuses to show a diverged copy to a client that does not name its version.
-        options = [("grpc.primary_user_agent", USER_AGENT_PREFIX + VERSION)]
-        with grpc.insecure_channel(f"unix:{node.manager_socket}", options) as channel:
+        with grpc.insecure_channel(f"unix:{node.manager_socket}") as channel:
             try:
                 return call(control_pb2_grpc.ControlStub(channel))
             except grpc.RpcError as error:

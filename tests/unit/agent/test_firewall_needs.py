@@ -68,7 +68,7 @@ def test_a_name_cannot_become_a_command() -> None:
 
 
 def test_the_address_of_another_node_cannot_become_a_command() -> None:
-    """Python accepts any text as the zone of an IPv6 address, and a leader of version 0.2.0 passes it on."""
+    """Python accepts any text as the zone of an IPv6 address."""
     assert is_remote_address("2001:db8::3")
     assert not is_remote_address("2001:db8::3%$(reboot)")
 

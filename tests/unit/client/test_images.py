@@ -37,7 +37,6 @@ class Node(FakeControl):
             yield RelayOutput(ready=True)
             while data := (await anext(requests)).input.data:
                 self.uploaded += data
-            yield RelayOutput.FromString(b"\x1a\x05\x0a\x03old")  # a line of text from an agent of 0.2.0
             yield RelayOutput(progress={"text": "unpacking"})
             yield RelayOutput(result={"images": [{"id": "sha256:1"}]})
         finally:

@@ -3,7 +3,7 @@
 import pytest
 
 from orch_agent.image_jobs.registry_logins import find_login
-from orch_agent.task.dependencies import TaskDependencies, from_bytes, select_dependencies, to_bytes
+from orch_agent.task.dependencies import select_dependencies
 from orch_manager.api.logins import list_logins
 from orch_manager.state import task_states
 from orch_manager.state.logins import CLUSTER, credentials_for, login_id, write_logins
@@ -99,12 +99,6 @@ def test_a_task_that_refers_to_a_login_does_not_get_it(state: PendingState) -> N
     node = follow(state)
     assert list(select_dependencies(task, node.agent.assigned).secrets) == ["plain"]
     assert pulls_as(node, task) == "bob"
-
-
-def test_a_node_mounts_no_login_that_was_saved_with_a_task() -> None:
-    """A node restarts tasks from its disk while it has no leader."""
-    login = Secret(id="login", spec={"registry": HOST})
-    assert not from_bytes(to_bytes(TaskDependencies(secrets={login.id: login}))).secrets
 
 
 def test_deploy_uses_its_own_credentials(state: PendingState) -> None:

@@ -188,16 +188,16 @@ def test_a_node_that_may_be_down_loses_its_session(tmp_path: Path, monkeypatch: 
 
 
 def test_a_node_of_an_unsupported_release_is_refused(tmp_path: Path) -> None:
-    """It gets no assignments, because it would serve routes without their access rules. After an upgrade, it joins."""
+    """It gets no assignments, because it would ignore parts of them. After an upgrade, it joins."""
 
     async def scenario(registry: SessionRegistry) -> None:
         await registry.store.update(lambda transaction: transaction.create(Node(id="old")), reason="test")
         before = registry.store.get(Node, "old")
-        with pytest.raises(FailedPrecondition, match=r"runs orch 0\.1\.0.*install orch 0\.2\.0"):
-            await registry.register("old", NodeDescription(engine={"version": "0.1.0", "protocol_version": 2}), "", 0)
+        with pytest.raises(FailedPrecondition, match=r"runs orch 0\.2\.0.*needs 0\.3\.0.*offline upgrade"):
+            await registry.register("old", NodeDescription(engine={"version": "0.2.0", "protocol_version": 5}), "", 0)
         assert "old" not in registry.sessions
         assert registry.store.get(Node, "old") == before
-        await registry.register("old", NodeDescription(engine={"version": "0.2.0", "protocol_version": 5}), "", 0)
+        await registry.register("old", NodeDescription(engine={"version": "0.3.0", "protocol_version": 6}), "", 0)
         assert "old" in registry.sessions
 
     run_as_leader(tmp_path, scenario)
@@ -210,7 +210,7 @@ def test_a_new_leader_waits_for_a_manager_that_is_being_upgraded(tmp_path: Path)
         cluster = transaction.edit(Cluster, "cluster")
         cluster.spec.dispatcher.heartbeat_period_ms = 5000
         transaction.update(cluster)
-        for name, version in (("old", "0.1.0"), ("new", VERSION)):
+        for name, version in (("old", "0.3.0"), ("new", VERSION)):
             transaction.create(Node(id=name, role=NODE_ROLE_MANAGER, description={"engine": {"version": version}}))
 
     async def scenario(former: SessionRegistry) -> None:
