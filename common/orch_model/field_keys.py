@@ -8,7 +8,7 @@ from orch_proto import options_pb2
 #: Fields that orch derives from other settings. They are never shown to users as settings of their own.
 INTERNAL_FIELDS: Final = frozenset(
     (
-        "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
+        "args_set", "entrypoint_set", "image_digest", "digest", "platforms_from_image",
         "secret_id", "config_id", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
         "pod_revision", "image_platforms", "inferred",
         "certificate_id", "basic_auth_id", "team_constraints",

@@ -91,7 +91,7 @@ def restore(
 ) -> Restored:
     """Builds the cluster state and a new manager certificate from a backup, without writing anything.
 
-    A backup of the previous feature release goes through the schema migration first.
+    A backup of an earlier release goes through the schema migration first.
 
     Args:
         backup: the backup of the cluster's state.
@@ -101,7 +101,7 @@ def restore(
         survivor: the worker that becomes the manager, if this host is one. `only_node` is then ignored.
 
     Raises:
-        InvalidArgument: the backup is unreadable, incomplete, too old or too new.
+        InvalidArgument: the backup is unreadable, incomplete or too new.
         FailedPrecondition: the backup's cluster has no certificate authority, or `survivor` does not belong to it.
     """
     try:

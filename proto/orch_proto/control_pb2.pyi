@@ -3792,6 +3792,7 @@ class ClusterInfoResponse(_message.Message):
     LEASED_VOLUMES_FIELD_NUMBER: _builtins.int
     UNCOPIED_IMAGES_FIELD_NUMBER: _builtins.int
     EXPIRING_USERS_FIELD_NUMBER: _builtins.int
+    MIGRATION_NOTES_FIELD_NUMBER: _builtins.int
     REMOVED_TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
     TROUBLED_VOLUMES_FIELD_NUMBER: _builtins.int
     BLOCKED_HOSTS_FIELD_NUMBER: _builtins.int
@@ -3875,6 +3876,10 @@ class ClusterInfoResponse(_message.Message):
         """
 
     @_builtins.property
+    def migration_notes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.MigrationNote]:
+        """The first few notes of schema migrations that still need attention. Only for administrators."""
+
+    @_builtins.property
     def removed_trusted_networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the trusted networks that have been removed. Empty for team members."""
 
@@ -3933,6 +3938,7 @@ class ClusterInfoResponse(_message.Message):
         leased_volumes: _abc.Iterable[_builtins.str] | None = ...,
         uncopied_images: _abc.Iterable[Global___UncopiedImage] | None = ...,
         expiring_users: _abc.Iterable[_objects_pb2.User] | None = ...,
+        migration_notes: _abc.Iterable[_objects_pb2.MigrationNote] | None = ...,
         removed_trusted_networks: _abc.Iterable[_builtins.str] | None = ...,
         troubled_volumes: _abc.Iterable[Global___VolumeProtection] | None = ...,
         blocked_hosts: _abc.Iterable[_builtins.str] | None = ...,
@@ -3942,7 +3948,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "networks_with_reconcile_error", b"networks_with_reconcile_error", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "nodes_needing_wireguard", b"nodes_needing_wireguard", "password_floods", b"password_floods", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unsuitable_networks", b"unsuitable_networks", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "migration_notes", b"migration_notes", "networks_with_reconcile_error", b"networks_with_reconcile_error", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "nodes_needing_wireguard", b"nodes_needing_wireguard", "password_floods", b"password_floods", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unsuitable_networks", b"unsuitable_networks", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -319,6 +319,8 @@ class _ChangeActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeAc
     DESCRIPTOR: _descriptor.EnumDescriptor
     CHANGE_ACTION_UNSPECIFIED: _ChangeAction.ValueType  # 0
     CHANGE_ACTION_CREATE: _ChangeAction.ValueType  # 1
+    CHANGE_ACTION_REPLACE: _ChangeAction.ValueType  # 2
+    """An update that has the whole object. Only the logs of commit 75712514 have it."""
     CHANGE_ACTION_DELETE: _ChangeAction.ValueType  # 3
     CHANGE_ACTION_UPDATE: _ChangeAction.ValueType  # 4
 
@@ -327,6 +329,8 @@ class ChangeAction(_ChangeAction, metaclass=_ChangeActionEnumTypeWrapper):
 
 CHANGE_ACTION_UNSPECIFIED: ChangeAction.ValueType  # 0
 CHANGE_ACTION_CREATE: ChangeAction.ValueType  # 1
+CHANGE_ACTION_REPLACE: ChangeAction.ValueType  # 2
+"""An update that has the whole object. Only the logs of commit 75712514 have it."""
 CHANGE_ACTION_DELETE: ChangeAction.ValueType  # 3
 CHANGE_ACTION_UPDATE: ChangeAction.ValueType  # 4
 Global___ChangeAction: _TypeAlias = ChangeAction  # noqa: Y015
@@ -639,7 +643,7 @@ class Cluster(_message.Message):
     ACME_EAB_ID_FIELD_NUMBER: _builtins.int
     RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     TEAMS_FIELD_NUMBER: _builtins.int
-    UPGRADE_NOTES_FIELD_NUMBER: _builtins.int
+    MIGRATION_NOTES_FIELD_NUMBER: _builtins.int
     FORMER_TEAMS_FIELD_NUMBER: _builtins.int
     RECOVERY_MODE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -657,10 +661,6 @@ class Cluster(_message.Message):
     """The key ID of the external account that the ACME account is bound to. IssuerKeys has the key."""
     reconcile_error: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
-    upgrade_notes: _builtins.bytes
-    """Unused, but a state that version 0.2.0 wrote may have it. It names the objects of teams, so it is never in
-    responses.
-    """
     recovery_mode_since_unix_ms: _builtins.int
     """Since when the cluster has been in recovery mode after a restore, or 0. Backups and schedules are paused in it."""
     @_builtins.property
@@ -690,6 +690,10 @@ class Cluster(_message.Message):
         """The teams, by name. Only `Control.ListTeams` returns them."""
 
     @_builtins.property
+    def migration_notes(self) -> _containers.RepeatedCompositeFieldContainer[Global___MigrationNote]:
+        """What schema migrations have left for the administrators to do. Never in responses."""
+
+    @_builtins.property
     def former_teams(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of removed teams. A new team with such a name inherits whatever is still marked with that name. Never in
         responses.
@@ -714,17 +718,56 @@ class Cluster(_message.Message):
         acme_eab_id: _builtins.str = ...,
         reconcile_error: _builtins.str = ...,
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
-        upgrade_notes: _builtins.bytes = ...,
+        migration_notes: _abc.Iterable[Global___MigrationNote] | None = ...,
         former_teams: _abc.Iterable[_builtins.str] | None = ...,
         recovery_mode_since_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "expired_users", b"expired_users", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "reconcile_error", b"reconcile_error", "recovery_mode_since_unix_ms", b"recovery_mode_since_unix_ms", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users", "web_ui_sessions", b"web_ui_sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "expired_users", b"expired_users", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "migration_notes", b"migration_notes", "reconcile_error", b"reconcile_error", "recovery_mode_since_unix_ms", b"recovery_mode_since_unix_ms", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "users", b"users", "web_ui_sessions", b"web_ui_sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class MigrationNote(_message.Message):
+    """Something that a schema migration could not carry over by itself."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEAM_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    CREATED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    team: _builtins.str
+    """The team or the user that the note is about. If both are empty, it is about the cluster."""
+    user: _builtins.str
+    summary: _builtins.str
+    """What has happened, as the rest of a sentence that begins with that subject, and why."""
+    cause: _builtins.str
+    command: _builtins.str
+    """The command that helps."""
+    created_at_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        team: _builtins.str = ...,
+        user: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        command: _builtins.str = ...,
+        created_at_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "command", b"command", "created_at_unix_ms", b"created_at_unix_ms", "summary", b"summary", "team", b"team", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MigrationNote: _TypeAlias = MigrationNote  # noqa: Y015
 
 @_typing.final
 class EngineDescription(_message.Message):
@@ -798,7 +841,6 @@ class NodeDescription(_message.Message):
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     SOURCE_ADDRESSES_FIELD_NUMBER: _builtins.int
     FEATURES_FIELD_NUMBER: _builtins.int
-    POLICIES_FIELD_NUMBER: _builtins.int
     DATA_PATH_KEY_FIELD_NUMBER: _builtins.int
     STOP_REASON_FIELD_NUMBER: _builtins.int
     WEB_UI_PORT_FIELD_NUMBER: _builtins.int
@@ -813,7 +855,6 @@ class NodeDescription(_message.Message):
     BTRFS_PROBLEM_FIELD_NUMBER: _builtins.int
     POOL_FAILURE_FIELD_NUMBER: _builtins.int
     DISK_FAILURE_FIELD_NUMBER: _builtins.int
-    FIREWALL_PROBLEM_FIELD_NUMBER: _builtins.int
     HOST_FINDINGS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
@@ -836,8 +877,6 @@ class NodeDescription(_message.Message):
     """
     disk_failure: _builtins.str
     """The same for the disk of the node's plain volumes. This failure is also in `problems`, and does not affect leases."""
-    firewall_problem: _builtins.str
-    """Unused, but nodes of version 0.2.0 report it, and managers of that version store it."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -851,10 +890,6 @@ class NodeDescription(_message.Message):
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Network features, such as "macvlan", "wireguard" or "link:eth0" (`orch_model.network.features`)."""
-
-    @_builtins.property
-    def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Unused, but nodes of version 0.2.0 report it, and managers of that version store it."""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -896,7 +931,6 @@ class NodeDescription(_message.Message):
         data_path_address: _builtins.str = ...,
         source_addresses: _abc.Iterable[_builtins.str] | None = ...,
         features: _abc.Iterable[_builtins.str] | None = ...,
-        policies: _abc.Iterable[_builtins.str] | None = ...,
         data_path_key: _builtins.bytes = ...,
         stop_reason: Global___NodeStopReason.ValueType = ...,
         web_ui_port: _builtins.int = ...,
@@ -911,12 +945,11 @@ class NodeDescription(_message.Message):
         btrfs_problem: _builtins.str = ...,
         pool_failure: _builtins.str = ...,
         disk_failure: _builtins.str = ...,
-        firewall_problem: _builtins.str = ...,
         host_findings: _abc.Iterable[Global___HostFinding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "disk_failure", b"disk_failure", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "is_ipv6_only", b"is_ipv6_only", "platform", b"platform", "policies", b"policies", "pool_failure", b"pool_failure", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "disk_failure", b"disk_failure", "engine", b"engine", "features", b"features", "host_findings", b"host_findings", "hostname", b"hostname", "is_ipv6_only", b"is_ipv6_only", "platform", b"platform", "pool_failure", b"pool_failure", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1463,12 +1496,6 @@ class Service(_message.Message):
     REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
     KEEPS_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
     HAS_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
-    OLD_UPDATE_STATUS_FIELD_NUMBER: _builtins.int
-    OLD_ROLLOUT_PHASE_FIELD_NUMBER: _builtins.int
-    OLD_EVALUATION_FIELD_NUMBER: _builtins.int
-    OLD_WAIT_FIELD_NUMBER: _builtins.int
-    OLD_ROLLS_WITH_POD_FIELD_NUMBER: _builtins.int
-    OLD_IS_SKIPPED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the value that it was created from. A rollback
@@ -1517,9 +1544,6 @@ class Service(_message.Message):
     """
     has_anonymous_volumes: _builtins.bool
     """Whether a replica of this service, or of another service in its pod, keeps an anonymous volume."""
-    old_rollout_phase: Global___RolloutPhase.ValueType
-    old_rolls_with_pod: _builtins.bool
-    old_is_skipped: _builtins.bool
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1572,14 +1596,6 @@ class Service(_message.Message):
     def removed_access_rules(self) -> _containers.MessageMap[_builtins.str, Global___RemovedAccessRules]:
         """Like Stack.removed_access_rules, for a service that is in no stack."""
 
-    @_builtins.property
-    def old_update_status(self) -> _types_pb2.UpdateStatus:
-        """Read only by the schema migration from 0.2.0, which moves them into `rollout`."""
-
-    @_builtins.property
-    def old_evaluation(self) -> Global___RolloutEvaluation: ...
-    @_builtins.property
-    def old_wait(self) -> Global___Wait: ...
     def __init__(
         self,
         *,
@@ -1615,16 +1631,10 @@ class Service(_message.Message):
         removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
         keeps_anonymous_volumes: _builtins.bool = ...,
         has_anonymous_volumes: _builtins.bool = ...,
-        old_update_status: _types_pb2.UpdateStatus | None = ...,
-        old_rollout_phase: Global___RolloutPhase.ValueType = ...,
-        old_evaluation: Global___RolloutEvaluation | None = ...,
-        old_wait: Global___Wait | None = ...,
-        old_rolls_with_pod: _builtins.bool = ...,
-        old_is_skipped: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "old_evaluation", b"old_evaluation", "old_update_status", b"old_update_status", "old_wait", b"old_wait", "previous", b"previous", "rollout", b"rollout", "spec", b"spec", "stable_revision", b"stable_revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "rollout", b"rollout", "spec", b"spec", "stable_revision", b"stable_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "failing_routes", b"failing_routes", "global_nodes", b"global_nodes", "has_anonymous_volumes", b"has_anonymous_volumes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "job_status", b"job_status", "keeps_anonymous_volumes", b"keeps_anonymous_volumes", "meta", b"meta", "old_evaluation", b"old_evaluation", "old_is_skipped", b"old_is_skipped", "old_rollout_phase", b"old_rollout_phase", "old_rolls_with_pod", b"old_rolls_with_pod", "old_update_status", b"old_update_status", "old_wait", b"old_wait", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout", b"rollout", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "failing_routes", b"failing_routes", "global_nodes", b"global_nodes", "has_anonymous_volumes", b"has_anonymous_volumes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "job_status", b"job_status", "keeps_anonymous_volumes", b"keeps_anonymous_volumes", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout", b"rollout", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -2664,7 +2674,6 @@ class StackRelease(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     VARIABLES_RELEASE_FIELD_NUMBER: _builtins.int
     BASE_RELEASE_FIELD_NUMBER: _builtins.int
-    OLD_SOURCE_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
     DEPLOYED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
@@ -2684,8 +2693,6 @@ class StackRelease(_message.Message):
     """The number of the release that gave the stored variables their values, or 0 if the stack has never had any."""
     base_release: _builtins.int
     """The release that serves in place of this one if this one fails, or 0 if there is none."""
-    old_source: _builtins.str
-    """Read only by the schema migration from 0.2.0, which moves it into `source`."""
     author: _builtins.str
     deployed_at_unix_ms: _builtins.int
     message: _builtins.str
@@ -2739,7 +2746,6 @@ class StackRelease(_message.Message):
         source: _specs_pb2.StackSource | None = ...,
         variables_release: _builtins.int = ...,
         base_release: _builtins.int = ...,
-        old_source: _builtins.str = ...,
         author: _builtins.str = ...,
         deployed_at_unix_ms: _builtins.int = ...,
         message: _builtins.str = ...,
@@ -2757,7 +2763,7 @@ class StackRelease(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "base_release", b"base_release", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "is_undone", b"is_undone", "keeps_pending_removals", b"keeps_pending_removals", "message", b"message", "number", b"number", "old_source", b"old_source", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec", "variables_release", b"variables_release"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "base_release", b"base_release", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "is_undone", b"is_undone", "keeps_pending_removals", b"keeps_pending_removals", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec", "variables_release", b"variables_release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1566,7 +1566,9 @@ class StackSource(_message.Message):
     directory: _builtins.str
     """The project directory on the client, with forward slashes."""
     is_complete: _builtins.bool
-    """Whether these are all the inputs. They are not if they were too large to keep, or if orch 0.2.0 stored them."""
+    """Whether these are all the inputs. They are not if they were too large to keep, or if an earlier release stored
+    them in a form that cannot be loaded again.
+    """
     @_builtins.property
     def compose_files(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackFile]:
         """The Compose files that were merged, in order."""

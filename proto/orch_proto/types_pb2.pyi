@@ -804,7 +804,7 @@ class TaskStatus(_message.Message):
     """The ID of a standalone container's image, once the container is prepared. The image's tag may have moved since."""
     has_anonymous_volume: _builtins.bool
     """Whether the prepared task has an anonymous volume, which its image may have declared. Unlike `anonymous_paths`, it
-    also covers the volumes that no replica keeps, such as those of services from Docker's API, and 0.2.0 reports it.
+    also covers the volumes that no replica keeps, such as those of services from Docker's API.
     """
     outlasted_grace_period: _builtins.bool
     """Whether the container had to be killed, because it did not exit within its grace period after the stop signal."""
@@ -1185,51 +1185,6 @@ class UpdateConfig(_message.Message):
 Global___UpdateConfig: _TypeAlias = UpdateConfig  # noqa: Y015
 
 @_typing.final
-class UpdateStatus(_message.Message):
-    """The form in which 0.2.0 stored a RolloutUpdate. Read only by the schema migration."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    STATE_FIELD_NUMBER: _builtins.int
-    STARTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
-    COMPLETED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
-    MESSAGE_FIELD_NUMBER: _builtins.int
-    IS_AUTOMATIC_ROLLBACK_FIELD_NUMBER: _builtins.int
-    CANARY_FIELD_NUMBER: _builtins.int
-    PAUSED_BY_FIELD_NUMBER: _builtins.int
-    UNPLACED_BEFORE_FIELD_NUMBER: _builtins.int
-    RESTORES_RELEASE_FIELD_NUMBER: _builtins.int
-    state: Global___UpdateState.ValueType
-    started_at_unix_ms: _builtins.int
-    completed_at_unix_ms: _builtins.int
-    message: _builtins.str
-    is_automatic_rollback: _builtins.bool
-    canary: Global___CanaryStage.ValueType
-    paused_by: _builtins.str
-    unplaced_before: _builtins.int
-    restores_release: _builtins.bool
-    def __init__(
-        self,
-        *,
-        state: Global___UpdateState.ValueType = ...,
-        started_at_unix_ms: _builtins.int = ...,
-        completed_at_unix_ms: _builtins.int = ...,
-        message: _builtins.str = ...,
-        is_automatic_rollback: _builtins.bool = ...,
-        canary: Global___CanaryStage.ValueType = ...,
-        paused_by: _builtins.str = ...,
-        unplaced_before: _builtins.int = ...,
-        restores_release: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "paused_by", b"paused_by", "restores_release", b"restores_release", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state", "unplaced_before", b"unplaced_before"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___UpdateStatus: _TypeAlias = UpdateStatus  # noqa: Y015
-
-@_typing.final
 class PlacementPreference(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1257,14 +1212,11 @@ class Placement(_message.Message):
     PREFERENCES_FIELD_NUMBER: _builtins.int
     MAX_REPLICAS_PER_NODE_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
-    IMAGE_ARCHITECTURE_FIELD_NUMBER: _builtins.int
     IGNORE_VOLUME_LOCATION_FIELD_NUMBER: _builtins.int
     PLATFORMS_FROM_IMAGE_FIELD_NUMBER: _builtins.int
     TEAM_CONSTRAINTS_FIELD_NUMBER: _builtins.int
     max_replicas_per_node: _builtins.int
     """The most replicas of the service on one node. 0 means no limit."""
-    image_architecture: _builtins.str
-    """Read only by the schema migration from 0.2.0, which replaces it with TaskSpec.image_platforms."""
     ignore_volume_location: _builtins.bool
     """`x-orch.volume: any`: tasks need not stay on the node that holds their named local volumes."""
     platforms_from_image: _builtins.bool
@@ -1290,14 +1242,13 @@ class Placement(_message.Message):
         preferences: _abc.Iterable[Global___PlacementPreference] | None = ...,
         max_replicas_per_node: _builtins.int = ...,
         platforms: _abc.Iterable[Global___Platform] | None = ...,
-        image_architecture: _builtins.str = ...,
         ignore_volume_location: _builtins.bool = ...,
         platforms_from_image: _builtins.bool = ...,
         team_constraints: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "platforms_from_image", b"platforms_from_image", "preferences", b"preferences", "team_constraints", b"team_constraints"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "platforms_from_image", b"platforms_from_image", "preferences", b"preferences", "team_constraints", b"team_constraints"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ from orch_manager import datastores
 from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.store import Store
-from orch_manager.upgrade.checks import check_schema
+from orch_manager.upgrade.checks import load_schema
 from orch_proto.control_pb2 import AuditRecord, ClusterEvent
 from orch_rpc.backups import Backup, read_backup
 from support.cluster.playground_driver import Playground
@@ -99,7 +99,7 @@ def backup_of(release: Release) -> Backup:
 @asynccontextmanager
 async def running_store(release: Release, directory: Path) -> AsyncIterator[Store]:
     make_datastore = datastores.datastore_factory(directory, None, parse_key(release.expected["unlock_key"]))
-    store = Store(lambda machine: make_datastore(machine, Observer()), check_schema=check_schema)
+    store = Store(lambda machine: make_datastore(machine, Observer()), load_schema=load_schema)
     try:
         await store.start()
         yield store

@@ -3,12 +3,12 @@
 import asyncio
 
 import pytest
+from orch_manager.upgrade.leftovers import drop_node_policies
 
 from orch_manager.state.objects import is_guest
 from orch_manager.state.queries import redacted
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_manager.upgrade.leftovers import drop_node_policies
 from orch_model.access.teams import lacks_team
 from orch_proto.control_pb2 import Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service

@@ -39,7 +39,7 @@ from orch_model.status.service_wording import RECONCILE_ERROR_ADVICE
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import failure_under, standby_problems, stranded_standby, volume_repair
 from orch_model.status.unsuitable_networks import unsuitable_network_problems
-from orch_model.status.upgrade_problems import upgrade_problems
+from orch_model.status.upgrade_problems import migration_problems, upgrade_problems
 from orch_model.status.user_problems import user_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
 from orch_model.volumes.drivers import ORPHAN_PREFIX
@@ -111,6 +111,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_managers(snapshot, nodes),
         *_etcd(snapshot),
         *upgrade_problems(snapshot),
+        *migration_problems(snapshot.info),
         *user_problems(snapshot),
         *backup_problems(snapshot),
         *standby_problems(snapshot, nodes),

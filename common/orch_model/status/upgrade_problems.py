@@ -1,10 +1,29 @@
-"""Detects a cluster upgrade that has begun and is not finished."""
+"""Detects a cluster upgrade that has begun and is not finished, or that has left something to do."""
 
 from collections.abc import Iterator
 
 from orch_model import compatibility
 from orch_model.status.problem import ClusterProblem, Severity, sentence
 from orch_model.status.snapshot import Snapshot
+from orch_proto.control_pb2 import ClusterInfoResponse
+
+
+def migration_problems(info: ClusterInfoResponse) -> Iterator[ClusterProblem]:
+    """Yields a problem for each thing that a schema migration has left for the administrators to do."""
+    for note in info.migration_notes:
+        name = "cluster"
+        if note.team or note.user:
+            name = f"team {note.team}" if note.team else f"user {note.user}"
+        yield ClusterProblem(
+            f"migration/{name} {note.summary}",
+            Severity.WARNING,
+            "cluster",
+            name,
+            note.summary,
+            note.cause,
+            command=note.command,
+            since_unix_ms=note.created_at_unix_ms,
+        )
 
 
 def upgrade_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:

@@ -32,6 +32,7 @@ from orch_manager.store.access_rules import forward_auth_targets
 from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
+from orch_manager.upgrade.notes import open_notes
 from orch_manager.volumes.backups.visibility import troubled_records
 from orch_model.nodes import node_problems, node_status
 from orch_model.status.access_rule_problems import forward_auth_problem, has_foreign_forward_auth
@@ -135,6 +136,7 @@ class ClusterApi:
         now_ms = self._clock.unix_ms()
         info = self._managers_view()
         info.expiring_users.extend(expiring_users(cluster_of(self._store), now_ms))
+        info.migration_notes.extend(open_notes(cluster_of(self._store), now_ms))
         if status.external is not None:
             info.datastore.CopyFrom(datastore_health.describe(status.external, status.problem, now_ms))
         return await self._store.read_in_thread("", lambda: self._with_objects(info))
@@ -251,6 +253,8 @@ class ClusterApi:
         caller = current_call().caller
         serial = None if is_admin(caller) else caller.serial
         response.expiring_users.extend(expiring_users(cluster_of(self._store), self._clock.unix_ms(), serial=serial))
+        if is_admin(caller):
+            response.migration_notes.extend(open_notes(cluster_of(self._store), self._clock.unix_ms()))
         return await in_thread(self._store, partial(self._with_objects, response))
 
     def _with_objects(self, response: control.ClusterInfoResponse) -> control.ClusterInfoResponse:

@@ -67,7 +67,7 @@ from orch_manager.stacks.membership import requesting_user
 from orch_manager.stacks.service import StackApi
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
-from orch_manager.upgrade.checks import check_schema
+from orch_manager.upgrade.checks import load_schema
 from orch_manager.upgrade.gate import UpgradeGate
 from orch_manager.upgrade.takeover import Takeover
 from orch_manager.volumes.backups.runner import BackupRunner
@@ -165,7 +165,7 @@ class Manager:
             lambda machine: ReplaceableDatastore(make_datastore(machine, observer)),
             clock_unix_ms=self._clock.unix_ms,
             author=requesting_user,
-            check_schema=check_schema,
+            load_schema=load_schema,
         )
 
         def open_datastore(unlock_key: bytes | None) -> Datastore:

@@ -114,7 +114,7 @@ def redacted(item: StoreObject) -> Object:
         copied.ClearField("event_key")
         copied.ClearField("web_ui_sessions")
         copied.ClearField("teams")
-        copied.ClearField("upgrade_notes")
+        copied.ClearField("migration_notes")
         copied.ClearField("former_teams")
         view = copied
     elif isinstance(item, Network) and item.formerly_shared_with:
@@ -124,13 +124,14 @@ def redacted(item: StoreObject) -> Object:
         copied_stack = copy_of(item)
         for release in [copied_stack.current, *copied_stack.history]:
             release.ClearField("source")
-            release.ClearField("old_source")
             for secret in release.spec.secrets:
                 secret.ClearField("data")
         view = copied_stack
     wrapper = Object()
     shown = getattr(wrapper, label_of(type(item)))
     shown.CopyFrom(view)
+    if not isinstance(shown, Task):
+        shown.DiscardUnknownFields()  # Until the schema migration, old fields may hold stack files and passwords.
     if isinstance(shown, Node):
         shown.certificate.ClearField("csr_pem")
         hide_consumers(shown, current_call().caller.may_see)

@@ -11,12 +11,12 @@ from typing import BinaryIO
 from google.protobuf.message import DecodeError
 
 from orch_manager.store import records
-from orch_manager.store.changes import SchemaCheck, accept_any_schema
+from orch_manager.store.changes import SchemaHook, accept_any_schema
 from orch_manager.store.errors import SnapshotUnreadable
 from orch_manager.store.schema import KINDS, StoreObject, copy_of, unwrap, wrap
 from orch_manager.store.tables import State, cluster_of
 from orch_proto.defaults import TRANSACTION_BYTES
-from orch_proto.objects_pb2 import Object, Service, StoreChange, StoreSnapshotHeader, Task
+from orch_proto.objects_pb2 import Cluster, Object, Service, StoreChange, StoreSnapshotHeader, Task
 
 _LENGTH = struct.Struct(">I")
 #: The largest valid length in a snapshot. Neither an object nor the fragments in the header can be larger than a
@@ -57,18 +57,21 @@ def snapshot_writer(
 
 
 def read_snapshot(
-    stream: BinaryIO, check_schema: SchemaCheck = accept_any_schema
+    stream: BinaryIO, load_schema: SchemaHook = accept_any_schema
 ) -> tuple[StoreSnapshotHeader, Sequence[StoreObject]]:
     """Reads a snapshot of the store, and returns its header and all its objects.
 
     Raises:
         SnapshotUnreadable: the snapshot is incomplete or was written by a newer version.
-        StateUnsupported: `check_schema` has refused the snapshot's schema version.
+        StateUnsupported: `load_schema` has refused the snapshot's schema version.
     """
     try:
         header = StoreSnapshotHeader.FromString(_take(stream))
-        check_schema(header.schema_version)
+        load_schema(header.schema_version, None)
         items = [unwrap(Object.FromString(_take(stream))) for _ in range(header.object_count)]
+        for item in items:
+            if isinstance(item, Cluster | Service):
+                load_schema(header.schema_version, item)
         services = _services(items)
         items += [_decode_task(_take(stream), services) for _ in range(header.task_record_count)]
     except (DecodeError, ValueError) as error:

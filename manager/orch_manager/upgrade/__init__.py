@@ -1,5 +1,5 @@
-"""Upgrades the cluster's stored state from the previous feature release, with a one-time schema migration.
+"""Opens the cluster's state in every schema that a release has stored, and migrates it to the current one.
 
-Only this package knows about schema versions and the *old form* of the state, which is the state in the previous
-release's schema. See docs/decisions/0109-one-form-of-the-state.md.
+Only this package knows about schema versions and the *old form* of the state, which is the state in any earlier
+schema. See docs/internals/upgrades.md.
 """

@@ -2,8 +2,10 @@
 
 from orch_consensus.errors import StateUnsupported
 from orch_manager.upgrade import versions
+from orch_manager.upgrade.steps.first_format import derive_keys
+from orch_manager.upgrade.steps.revisions import derive_revisions
 from orch_model.compatibility import is_newer
-from orch_proto.objects_pb2 import Cluster
+from orch_proto.objects_pb2 import Cluster, Service
 from orch_proto.version import VERSION
 from orch_rpc.errors import FailedPrecondition
 
@@ -13,23 +15,21 @@ def stamp(cluster: Cluster) -> None:
     cluster.schema_version = versions.SCHEMA_VERSION
 
 
-def check_schema(version: int) -> None:
-    """Checks that the store can load a snapshot or a log entry with this schema version. 0 means an empty state.
+def load_schema(version: int, item: Cluster | Service | None) -> None:
+    """The store's `SchemaHook`. It refuses a later schema, and completes the objects of schema 1.
 
     Raises:
-        StateUnsupported: the state is too old or too new.
+        StateUnsupported: the state is from a later release.
     """
     if version > versions.SCHEMA_VERSION:
         raise StateUnsupported(
             f"the state has schema version {version} from a later orch release, which orch {VERSION} cannot read",
             "install that release on this host, for example with its `orch node upgrade`",
         )
-    if 0 < version < versions.OLDEST_LOADABLE_SCHEMA:
-        raise StateUnsupported(
-            f"the state contains data from orch 0.1.0, which orch {VERSION} cannot read; nothing was changed",
-            "install orch 0.2.0 on all managers and start or restore the cluster with it; then take a new backup with "
-            "its `orch cluster backup`, and restore that backup with `orch cluster restore` of this version",
-        )
+    if version == 1 and isinstance(item, Cluster):
+        derive_keys(item)
+    elif version == 1 and isinstance(item, Service):
+        derive_revisions(item)
 
 
 def check_manager_version(version: str, what: str) -> None:

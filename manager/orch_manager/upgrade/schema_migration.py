@@ -1,75 +1,87 @@
-"""Migrates the stored state from the previous feature release's schema. No other code converts the old form.
+"""Migrates the stored state from any earlier schema, through one chain of steps.
 
-To change the stored form, add a step to `STEPS`. docs/internals/development.md has the rules for steps.
+To change the stored form, add a step to `STEPS`. docs/internals/upgrades.md has the rules for steps.
 """
 
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from orch_consensus.errors import StateUnsupported
 from orch_manager.store.batches import finish_transaction
 from orch_manager.store.changes import apply_transaction
 from orch_manager.store.errors import TransactionError
+from orch_manager.store.schema import KINDS, copy_of
 from orch_manager.store.snapshot import read_snapshot
 from orch_manager.store.tables import State, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_manager.upgrade import anonymous_volumes, leases, leftovers, rollouts, sources, versions
-from orch_manager.upgrade.checks import check_schema, stamp
-from orch_model.compatibility import PREVIOUS_RELEASE
-from orch_proto.objects_pb2 import Cluster
+from orch_manager.upgrade import versions
+from orch_manager.upgrade.checks import load_schema, stamp
+from orch_manager.upgrade.steps import first_format, old_keys, prefixes, revisions, rollouts, schema_1, schema_2
 
-#: The steps, in order. Each writes with `create`, `update` and `delete`, and sees what the earlier steps have written.
-#: A step runs in a thread and may be repeated, so it must have no other effect.
-STEPS: Final[tuple[Callable[[Transaction], None], ...]] = (
-    leftovers.migrate_image_architectures,
-    leftovers.drop_node_policies,
-    rollouts.migrate_rollouts,
-    rollouts.mark_undone_releases,
-    leases.record_old_leases,
-    anonymous_volumes.keep_anonymous_volumes,
-    sources.move_stack_files,
-)
+#: For each schema version, the steps that lead from it to the next one, in order. A step edits a copy of the whole
+#: state in place. It runs in a thread and may be repeated, so it must have no other effect.
+STEPS: Final[Mapping[int, Sequence[Callable[[State], None]]]] = {
+    1: (
+        first_format.convert_first_format,
+        schema_1.move_logins,
+        schema_1.keep_replaced_copies,
+        schema_1.note_reported_hostnames,
+        prefixes.create_teams,
+        revisions.complete_revisions,
+    ),
+    2: (
+        schema_2.move_image_architectures,
+        rollouts.move_rollouts,
+        rollouts.mark_undone_releases,
+        schema_2.record_leases,
+        schema_2.keep_anonymous_volumes,
+        schema_2.move_stack_files,
+    ),
+    3: (old_keys.rename_keys,),
+}
 
 
 def migrate_schema(transaction: Transaction) -> None:
-    """Migrates the stored state to the current schema, if it still has the previous one.
-
-    All steps run in the given transaction, so the migration is atomic.
-
-    Raises:
-        StateUnsupported: the state is from before the previous feature release.
-    """
+    """Runs all steps that are due, and writes each object that they have changed once, in the given transaction."""
     if not versions.has_old_form(transaction):
         return
-    cluster = transaction.edit(Cluster, cluster_of(transaction).id)
-    if cluster.schema_version != versions.SCHEMA_VERSION - 1:
-        raise StateUnsupported(
-            f"the state is from before orch {PREVIOUS_RELEASE}", "upgrade by one feature release at a time"
-        )
-    # The new version is the first change, so that an old manager stops there with a clear message, and does not crash
-    # on a field or a kind that a step writes.
+    draft = State()
+    for kind in KINDS:
+        for item in transaction.all(kind):
+            draft.put(copy_of(item))
+    cluster = cluster_of(draft)
+    for version in range(cluster.schema_version, versions.SCHEMA_VERSION):
+        for step in STEPS[version]:
+            step(draft)
     stamp(cluster)
-    transaction.update(cluster)
-    for step in STEPS:
-        step(transaction)
+    for note in cluster.migration_notes:
+        note.created_at_unix_ms = note.created_at_unix_ms or transaction.now_unix_ms
+    # The cluster with its new version comes first, so that an old manager stops there with a clear message, and does
+    # not crash on a field or a kind that a step writes.
+    for kind in KINDS:
+        for item in transaction.all(kind):
+            if draft.get(kind, item.id) is None:
+                transaction.delete(kind, item.id)
+        for item in draft.all(kind):
+            item.DiscardUnknownFields()  # These are the old fields, which the steps have read.
+            transaction.save(item)
 
 
 def read_migrated(snapshot: bytes, now_unix_ms: int) -> State:
     """Loads a backup's snapshot into memory, runs the schema migration on it, and returns the resulting state.
 
     Raises:
-        StateUnsupported: the state is too old or too new.
+        StateUnsupported: the state is from a later release.
         StoreError: the snapshot is damaged, or the store would reject the schema migration.
     """
-    header, items = read_snapshot(io.BytesIO(snapshot), check_schema)
+    header, items = read_snapshot(io.BytesIO(snapshot), load_schema)
     state = State()
     for item in items:
         state.put(item)
     transaction = Transaction(PendingState(state), now_unix_ms)
     migrate_schema(transaction)
     finish_transaction(transaction, reason="upgrade", author="")
-    outcome = apply_transaction(state, transaction.changes, header.applied_index, check_schema)
+    outcome = apply_transaction(state, transaction.changes, header.applied_index, load_schema)
     if isinstance(outcome, TransactionError):
         raise outcome
     return state

@@ -15,13 +15,11 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from orch_consensus.datastore import Member, Role, Suffrage
-from orch_consensus.errors import MembershipError, ProposalError, StateUnsupported
+from orch_consensus.errors import MembershipError, ProposalError
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.store.store import Store
-from orch_manager.upgrade.leases import OLD_LEASE_MS
 from orch_manager.upgrade.schema_migration import migrate_schema
 from orch_manager.upgrade.versions import has_old_form, schema_service_name
-from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_proto import defaults
 from orch_rpc.identity import IdentitySource
 from orch_rpc.tls import manager_channel
@@ -29,9 +27,9 @@ from orch_support import loggers
 
 _log = loggers.get("upgrade")
 _PROBE_TIMEOUT_S: Final = defaults.MANAGER_PROBE_TIMEOUT_MS / 1000
-#: How long old managers get to take over the leadership. No volume lease is renewed meanwhile, so this is a small
-#: fraction of the leases that they have granted.
-_TRANSFER_LIMIT_S: Final = OLD_LEASE_MS / 1000 / 6
+#: How long old managers get to take over the leadership. No volume lease is renewed meanwhile, so this is only a
+#: part of the leases that they have granted.
+_TRANSFER_LIMIT_S: Final = defaults.LEASE_MS / 1000 / 3
 _RETRY_S: Final = 0.2
 _RETRY_AFTER_FAILURE_S: Final = 2.0
 
@@ -126,15 +124,12 @@ class Takeover:
                 await self._attempt(term, is_transfer_overdue=loop.time() > overdue_at_s)
             except (MembershipError, ProposalError) as error:
                 _log.warning("upgrade.retrying", reason=error)
-            except StateUnsupported as error:
-                self._leader.postpone(error.reason, error.advice)
-                await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
             except Exception as error:  # This manager must keep voting and serving backups, whatever a step raises.
                 _log.exception("upgrade.schema_migration_failed", error)
                 self._leader.postpone(
-                    f"the elected manager has failed to migrate the schema of orch {PREVIOUS_RELEASE}",
+                    "the elected manager has failed to migrate the schema of the state",
                     "report upgrade.schema_migration_failed in its log as a bug; the state is unchanged, "
-                    f"so you can run `orch backup save` and restore that backup with orch {PREVIOUS_RELEASE}",
+                    "so you can run `orch backup save` and restore that backup with the version that you had",
                 )
                 await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
             if self._is_leader_in(term) and has_old_form(self._store):

@@ -4,13 +4,10 @@ from typing import Final
 
 from orch_manager.store.tables import StoreReader, cluster_of
 
-#: The schema version that this release works with. The previous feature release wrote the version before it.
-SCHEMA_VERSION: Final = 3
+#: The schema version that this release works with. It opens every earlier one.
+SCHEMA_VERSION: Final = 4
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
-SCHEMA_RELEASE: Final = "0.3.0.dev0"
-#: The oldest schema version that the store can load. It does not rise with `SCHEMA_VERSION`, because the snapshot and
-#: the log of a quiet cluster may begin several schema migrations ago.
-OLDEST_LOADABLE_SCHEMA: Final = 2
+SCHEMA_RELEASE: Final = "0.4.0.dev0"
 
 
 def has_old_form(reader: StoreReader) -> bool:

@@ -18,18 +18,13 @@ from support.etcd_server import EtcdServer
 from support.manager.manager_cluster import ManagerCluster, ManagerNode, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("upgrades keep containers running")]
-#: A manager whose schema migration writes a field twice that the previous release does not know, and would crash on.
+#: A manager whose schema migration writes a field that the previous release does not know.
 MANAGER_WITH_A_STEP = """
 from orch_manager.__main__ import main
-from orch_manager.upgrade import schema_migration
-from orch_proto.objects_pb2 import Node
+from orch_manager.store.tables import cluster_of
+from orch_manager.upgrade.schema_migration import STEPS
 
-def step(transaction):
-    node = transaction.edit(Node, min(node.id for node in transaction.all(Node)))
-    node.MergeFromString(bytes.fromhex("807d01"))
-    transaction.update(node)
-
-schema_migration.STEPS += (step, step)
+STEPS[max(STEPS)] += (lambda state: cluster_of(state).migration_notes.add(team="none"),)
 main()
 """
 

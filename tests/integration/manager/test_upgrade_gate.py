@@ -84,8 +84,8 @@ def test_a_failed_schema_migration_changes_nothing_and_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Meanwhile no leader works, the errors and the status say why, and a backup has the old form."""
-    steps = [lambda transaction: transaction.create(Config(id="migrated")), lambda _: 1 / 0]
-    monkeypatch.setattr(schema_migration, "STEPS", steps)
+    steps = [lambda state: state.put(Config(id="migrated")), lambda _: 1 / 0]
+    monkeypatch.setattr(schema_migration, "STEPS", {SCHEMA_VERSION - 1: steps})
     monkeypatch.setattr(takeover, "_RETRY_AFTER_FAILURE_S", 0.05)
 
     async def scenario() -> None:

@@ -8,13 +8,16 @@ import pytest
 
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
+from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
-from orch_manager.upgrade.leftovers import migrate_image_architectures
+from orch_manager.upgrade.steps.old_fields_pb2 import OldPlacement
+from orch_manager.upgrade.steps.schema_2 import move_image_architectures
 from orch_proto.control_pb2 import CHANGE_KIND_NONE, ApplyStackRequest, CreateRequest, Spec
 from orch_proto.node_pb2 import NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, ServiceSpec, StackSpec
 from orch_proto.types_pb2 import Platform
+from support.manager.states import state_of
 from support.simulation.agents import SimulatedAgent
 from support.simulation.shop_harness import Cluster, edit, roll_back, shop, spread, web_tasks
 from support.simulation.virtual_time import run
@@ -234,17 +237,18 @@ def test_learning_the_platforms_is_not_a_change(images: Images, entry_point: str
 
 
 @pytest.mark.usefixtures("images")
-def test_the_architecture_that_the_last_release_recorded_lasts_as_long_as_its_image() -> None:
+def test_the_architecture_that_schema_2_recorded_lasts_as_long_as_its_image() -> None:
     """It restricts the nodes, is not a change for a deploy, and does not restrict the next image."""
 
     def migrate_from_the_old_form(transaction: Transaction) -> None:
-        for stored in (*transaction.all(Service), *transaction.all(Task)):
-            item = transaction.edit(type(stored), stored.id)
+        items = [copy_of(each) for each in (*transaction.all(Service), *transaction.all(Task))]
+        for item in items:
             task = item.spec.task if isinstance(item, Service) else item.spec
             task.ClearField("image_platforms")
-            task.placement.image_architecture = "arm64"
+            task.placement.MergeFromString(OldPlacement(image_architecture="arm64").SerializeToString())
+        move_image_architectures(state_of(*items))
+        for item in items:
             transaction.update(item)
-        migrate_image_architectures(transaction)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.deploy(of_image("built"))

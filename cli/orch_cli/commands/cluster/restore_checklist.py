@@ -13,6 +13,7 @@ from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global, is_standalone, is_stopped
+from orch_model.status.upgrade_problems import migration_problems
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume
@@ -31,7 +32,8 @@ async def remaining_steps(
         failures: why volumes could not be restored, by name.
         has_lost_hosts: whether the restore has removed nodes, whose tasks now run on hosts without their files.
     """
-    cluster = (await client.cluster.info()).cluster
+    info = await client.cluster.info()
+    cluster = info.cluster
     nodes = await client.nodes.list()
     services = await client.services.list()
     steps = []
@@ -59,6 +61,8 @@ async def remaining_steps(
         steps.append(_volume_step(volume, failures))
     for stack in sorted({each.spec.annotations.labels[NAMESPACE_LABEL] for each in services if is_stopped(each)}):
         steps.append(f"Stack {stack} had stopped services at the backup. To start them: orch stack start {stack}")
+    for problem in migration_problems(info):
+        steps.append(f"The {problem.name} {problem.summary}: {problem.cause}. Run: {problem.command}")
     if await client.cluster.users():
         steps.append("Users who were removed after the backup are valid again. Check them: orch user ls")
         if has_lost_hosts:
