@@ -176,7 +176,7 @@ nav:
       - Images: internals/images.md
       - Client: internals/client.md
       - Web UI: internals/web.md
-      - State files: internals/state-files.md
+      - Upgrades and stored data: internals/upgrades.md
       - Access to RPC methods: internals/access.md
       - Safe fields: internals/safe-fields.md
       - Guarantees: internals/guarantees.md

@@ -3,7 +3,7 @@
 
 Nothing is compiled or emulated. The interpreter is unpacked from the conda-forge packages in
 deploy/package/python.lock, and the dependencies are the wheels in requirements-dev.lock. This machine's copy of the
-same interpreter runs pip and writes the bytecode for both architectures. See decision 128.
+same interpreter runs pip and writes the bytecode for both architectures. See "Packages" in docs/internals/upgrades.md.
 
 It needs Linux, Python 3.11 or newer, zstd and dpkg-deb. Downloads are cached in ~/.cache/orch-release.
 """

@@ -3,7 +3,7 @@
 import os
 import sys
 
-#: The link to the version of orch that a node with orch's package runs (decision 128).
+#: The link to the version of orch that a node with orch's package runs.
 _CURRENT = "/opt/orch/current"
 
 

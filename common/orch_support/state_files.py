@@ -1,6 +1,6 @@
 """Writes and removes state files atomically and durably, so that they survive a crash or a power loss.
 
-A write syncs a temporary file, renames it and syncs its directory. docs/internals/state-files.md lists the files.
+A write syncs a temporary file, renames it and syncs its directory. docs/internals/upgrades.md lists the files.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""``orch node add|upgrade``: installs or upgrades orch on hosts through ssh (decision 93)."""
+"""``orch node add|upgrade``: installs or upgrades orch on hosts through ssh."""
 
 import argparse
 from contextlib import AsyncExitStack

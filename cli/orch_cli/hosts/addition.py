@@ -1,4 +1,4 @@
-"""Adds hosts to a cluster through ssh, for ``orch node add`` and ``orch cluster init`` (decision 93)."""
+"""Adds hosts to a cluster through ssh, for ``orch node add`` and ``orch cluster init``."""
 
 import asyncio
 import shlex

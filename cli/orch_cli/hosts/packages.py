@@ -1,4 +1,4 @@
-"""Finds this version's Debian package for a host, and installs it there (decision 128)."""
+"""Finds this version's Debian package for a host, and installs it there."""
 
 import argparse
 import asyncio

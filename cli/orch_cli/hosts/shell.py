@@ -1,4 +1,4 @@
-"""Runs scripts as root on a host, over a single login with the system's ``ssh`` (decision 93).
+"""Runs scripts as root on a host, over a single login with the system's ``ssh``.
 
 The login shell only starts ``sh``. Scripts and their data are sent on its standard input, so they never appear in a
 command line.
