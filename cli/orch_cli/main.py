@@ -3,19 +3,49 @@
 import gc
 import os
 import sys
-import traceback
 from collections.abc import Sequence
+lazy import traceback
 
-from orch_cli.dispatch import Invocation, dispatch
 from orch_cli.errors import EXIT_ERROR, CliError, format_error, note, print_error
-from orch_cli.output.escaping import EscapingStream
 from orch_support.errors import ExplainedError
+lazy from orch_cli.dispatch import Invocation, dispatch
+lazy from orch_cli.output.escaping import EscapingStream
 
 _INTERRUPTED = 130  # 128 + SIGINT, by shell convention
+#: A short command creates fewer objects than this, so the garbage collector never scans the modules that it imports.
+_OBJECTS_BEFORE_COLLECTION = 50_000
+#: The libraries whose own imports are lazy too. Every call to the cluster loads them, and uses a small part of each.
+#: Other libraries load whole, because they may rely on the side effects of their imports.
+_LAZY_LIBRARIES = sys.stdlib_module_names | {"grpc", "google"}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs a command and returns its exit status. ``argv`` defaults to ``sys.argv[1:]``."""
+    """Runs a command and returns its exit status.
+
+    Without `argv`, the process is taken to be the program ``orch``: its command is in ``sys.argv``, and its imports
+    and its garbage collector are set up for a quick start.
+    """
+    if argv is not None:
+        return _run(argv)
+    sys.set_lazy_imports_filter(_may_be_lazy)
+    sys.set_lazy_imports("all")
+    gc.set_threshold(_OBJECTS_BEFORE_COLLECTION)
+    status = _run(sys.argv[1:])
+    gc.freeze()  # Python would otherwise scan every object on exit.
+    return status
+
+
+def _may_be_lazy(importer: str | None, imported: str, _names: tuple[str, ...] | None) -> bool:
+    """Returns whether an import at the top of a module may wait until its name is first used."""
+    if imported == "orch_rpc":  # It is imported for its effect: it restricts gRPC to TLS 1.3.
+        return False
+    if not importer or importer.endswith("_pb2"):  # Generated code needs the descriptors that its imports register.
+        return False
+    package = importer.partition(".")[0]
+    return package.startswith("orch") or package in _LAZY_LIBRARIES
+
+
+def _run(argv: Sequence[str]) -> int:
     streams = sys.stdout, sys.stderr
     if sys.platform == "win32":  # On Windows, a redirected stream would otherwise use the legacy code page.
         for stream in filter(None, streams):
@@ -23,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # A closed stream is None.
     found: int | Invocation = EXIT_ERROR
     try:
-        found = _load_command() if argv is None else dispatch(argv)
+        found = dispatch(argv)
         return found if isinstance(found, int) else found.handler.execute(found.arguments)
     except KeyboardInterrupt:
         return _INTERRUPTED
@@ -35,19 +65,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return report(error, found)
     finally:
         sys.stdout, sys.stderr = streams
-
-
-def _load_command() -> int | Invocation:
-    """Parses ``sys.argv`` and imports the command's modules, with the garbage collector disabled.
-
-    The imported objects are then frozen, so the collector never scans them. This saves about 80 ms.
-    """
-    gc.disable()
-    try:
-        return dispatch(sys.argv[1:])
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 def report(error: Exception, command: int | Invocation = EXIT_ERROR) -> int:

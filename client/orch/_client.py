@@ -4,43 +4,44 @@ import os
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import grpc.aio
 
-from orch._backups import Backups
-from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection, Metadata, check_socket
 from orch._connection.contexts import Context
 from orch._connection.failover import PROBE_TIMEOUT_S, FailoverChannel
 from orch._connection.notices import NoticeHandler, log_notice
 from orch._connection.principal import Principal, acting_as
-from orch._connection.ssh import ssh_channel
 from orch._connection.targets import MANAGER_SOCKET, find_target
-from orch._containers.handle import Containers
-from orch._daemon import connect_daemon
-from orch._images.handle import Images
-from orch._jobs import Jobs
-from orch._networks import Networks
-from orch._nodes import Nodes
-from orch._notifications import Notifications
-from orch._operations import Operations
-from orch._registries import Registries
-from orch._routes import Routes
-from orch._secrets_configs import Configs, Secrets
-from orch._services import Services
-from orch._stacks import Stacks
-from orch._tasks.handle import Tasks
-from orch._teams import Teams
-from orch._volumes import Volumes
-from orch._web_ui import WebUi
 from orch_model.nodes import missing_manager_reason
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_rpc.addresses import parse_address
 from orch_rpc.callers import LOGIN_KEY, WEB_UI_KEY
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
 from orch_rpc.errors import OrchError, PermissionDenied, Unavailable
+lazy from orch._backups import Backups
+lazy from orch._cluster import ClusterHandle
+lazy from orch._connection.ssh import ssh_channel
+lazy from orch._containers.handle import Containers
+lazy from orch._daemon import connect_daemon
+lazy from orch._images.handle import Images
+lazy from orch._jobs import Jobs
+lazy from orch._networks import Networks
+lazy from orch._nodes import Nodes
+lazy from orch._notifications import Notifications
+lazy from orch._operations import Operations
+lazy from orch._registries import Registries
+lazy from orch._routes import Routes
+lazy from orch._secrets_configs import Configs, Secrets
+lazy from orch._services import Services
+lazy from orch._stacks import Stacks
+lazy from orch._tasks.handle import Tasks
+lazy from orch._teams import Teams
+lazy from orch._volumes import Volumes
+lazy from orch._web_ui import WebUi
 
 if sys.platform != "win32":
     import pwd
@@ -65,25 +66,103 @@ class Client:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self.stacks: Stacks = Stacks(connection)
-        self.services: Services = Services(connection)
-        self.jobs: Jobs = Jobs(connection)
-        self.tasks: Tasks = Tasks(connection)
-        self.containers: Containers = Containers(connection)
-        self.nodes: Nodes = Nodes(connection)
-        self.networks: Networks = Networks(connection)
-        self.routes: Routes = Routes(connection)
-        self.volumes: Volumes = Volumes(connection)
-        self.backups: Backups = Backups(connection)
-        self.operations: Operations = Operations(connection)
-        self.images: Images = Images(connection)
-        self.registries: Registries = Registries(connection)
-        self.teams: Teams = Teams(connection)
-        self.secrets: Secrets = Secrets(connection)
-        self.configs: Configs = Configs(connection)
-        self.notifications: Notifications = Notifications(connection)
-        self.cluster: ClusterHandle = ClusterHandle(connection)
-        self.web_ui: WebUi = WebUi(connection)
+
+    # Each handle is created on first use, so that a program imports only the handles that it needs.
+
+    @cached_property
+    def stacks(self) -> Stacks:
+        """The handle for stacks."""
+        return Stacks(self._connection)
+
+    @cached_property
+    def services(self) -> Services:
+        """The handle for services."""
+        return Services(self._connection)
+
+    @cached_property
+    def jobs(self) -> Jobs:
+        """The handle for jobs."""
+        return Jobs(self._connection)
+
+    @cached_property
+    def tasks(self) -> Tasks:
+        """The handle for tasks."""
+        return Tasks(self._connection)
+
+    @cached_property
+    def containers(self) -> Containers:
+        """The handle for standalone containers."""
+        return Containers(self._connection)
+
+    @cached_property
+    def nodes(self) -> Nodes:
+        """The handle for nodes."""
+        return Nodes(self._connection)
+
+    @cached_property
+    def networks(self) -> Networks:
+        """The handle for networks."""
+        return Networks(self._connection)
+
+    @cached_property
+    def routes(self) -> Routes:
+        """The handle for routes."""
+        return Routes(self._connection)
+
+    @cached_property
+    def volumes(self) -> Volumes:
+        """The handle for volumes."""
+        return Volumes(self._connection)
+
+    @cached_property
+    def backups(self) -> Backups:
+        """The handle for backups."""
+        return Backups(self._connection)
+
+    @cached_property
+    def operations(self) -> Operations:
+        """The handle for long-running operations."""
+        return Operations(self._connection)
+
+    @cached_property
+    def images(self) -> Images:
+        """The handle for images and builds."""
+        return Images(self._connection)
+
+    @cached_property
+    def registries(self) -> Registries:
+        """The handle for registry logins."""
+        return Registries(self._connection)
+
+    @cached_property
+    def teams(self) -> Teams:
+        """The handle for teams."""
+        return Teams(self._connection)
+
+    @cached_property
+    def secrets(self) -> Secrets:
+        """The handle for secrets."""
+        return Secrets(self._connection)
+
+    @cached_property
+    def configs(self) -> Configs:
+        """The handle for configs."""
+        return Configs(self._connection)
+
+    @cached_property
+    def notifications(self) -> Notifications:
+        """The handle for notifications."""
+        return Notifications(self._connection)
+
+    @cached_property
+    def cluster(self) -> ClusterHandle:
+        """The handle for the cluster as a whole."""
+        return ClusterHandle(self._connection)
+
+    @cached_property
+    def web_ui(self) -> WebUi:
+        """The handle for the web UI."""
+        return WebUi(self._connection)
 
     def for_web_ui(self, user: Principal | None = None) -> Client:
         """Returns a client whose calls the audit log attributes to the web UI. It shares this client's connection.

@@ -1,7 +1,6 @@
 """The public functions that load and validate stack files.
 
-Every command imports the client, but few commands read a stack file. This module therefore imports the Compose loader
-and YAML lazily, as the command table does with commands. This is the client's only lazy import (decision 42).
+Most users of `Stacks` read no stack file, so this module imports the Compose loader and YAML lazily.
 """
 
 import asyncio

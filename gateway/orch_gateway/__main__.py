@@ -7,6 +7,7 @@ import socket
 import sys
 from pathlib import Path
 
+import orch
 from orch_gateway.server import GatewayServer
 from orch_proto import defaults
 from orch_rpc.abandoned_operations import free_abandoned_operations
@@ -36,6 +37,8 @@ def main() -> None:
     parser.add_argument("--idle-ms", type=int, default=defaults.GATEWAY_IDLE_MS)
     options = parser.parse_args()
     loggers.configure(level=options.log_level)
+    for name in orch.__all__:  # The client is imported lazily, which would otherwise happen on the event loop.
+        getattr(orch, name)
     _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
     asyncio.run(_serve(options))

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_rpc.addresses import parse_address
+from orch import Context, ContextStore
+from orch_model.access.certificate_roles import CertificateRole
+from support.cluster.playground_driver import ORCH
 from support.rpc.real_manager import RealManager, with_manager
 from support.rpc.servers import TestCluster, store_with
 
@@ -67,14 +69,25 @@ def test_a_manager_speaks_tls_1_3_only(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("module", ["orch_agent.orchd", "orch", "orch_manager.__main__"])
-def test_clients_require_tls_1_3(tmp_path: Path, module: str) -> None:
+@pytest.mark.parametrize("program", ["orch_agent.orchd", "orch", "orch_manager.__main__", "command line"])
+def test_clients_require_tls_1_3(tmp_path: Path, program: str) -> None:
     """Clients reject a server that supports only TLS 1.2, even if its certificate is valid."""
     cluster = TestCluster()
     store_with(tmp_path / "client", cluster.worker())
     manager = cluster.manager()
     (tmp_path / "server.pem").write_bytes(manager.certificate_pem + manager.key_pem)
-    script = _CLIENT.format(module=module)
+
+    def call(address: str) -> None:
+        if program == "command line":  # Its imports are lazy, so they have another order.
+            user = cluster.user("ann", CertificateRole.USER_ADMIN)
+            pems = (pem.decode() for pem in (user.certificate_pem, user.key_pem, user.roots_pem))
+            ContextStore(tmp_path).save(Context("test", (address,), *pems), replace=True)
+            command = [ORCH, "--host", "test", "service", "ls"]
+        else:
+            command = [sys.executable, "-c", _CLIENT.format(module=program), address, tmp_path / "client"]
+        # This process has imported `orch_rpc`, and the program must not inherit the restriction.
+        environment = {"ORCH_CONFIG": str(tmp_path)}
+        subprocess.run(command, env=environment, check=program != "command line", capture_output=True, timeout=40)
 
     async def handshake_versions(newest: ssl.TLSVersion) -> list[str]:
         versions: list[str] = []
@@ -89,9 +102,7 @@ def test_clients_require_tls_1_3(tmp_path: Path, module: str) -> None:
         context.set_alpn_protocols(["h2"])
         server = await asyncio.start_server(on_connect, "127.0.0.1", 0, ssl=context)
         async with server:
-            address = parse_address(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
-            command = [sys.executable, "-c", script, str(address), str(tmp_path / "client")]
-            await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=40)
+            await asyncio.to_thread(call, f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
         return versions
 
     assert "TLSv1.3" in asyncio.run(handshake_versions(ssl.TLSVersion.TLSv1_3))
