@@ -29,20 +29,7 @@ UPGRADE_CALLS = (
 )  # fmt: skip
 #: Messages that are exchanged or stored as JSON, so that the names of their fields and enum values must stay too.
 READ_AS_JSON = ("DatastoreSpec", "NodeInfoResponse", "HostSummary", "MembershipState", "NodeRole")
-#: Fields of stored messages that 0.2.0 declares only for the release before it. It needs none of their values.
-_RETIRED_FIELDS = {
-    "AssignedPolicy": (1, 2, 110),
-    "Cluster": (1001,),
-    "ClusterSpec": (30, 35, 430),
-    "Network": (150,),
-    "NodeSpec": (30,),
-    "Service": (5, 6, 13, 14, 221, 222, 950),
-    "ServiceEndpoints": (480, 481),
-    "Task": (110,),
-    "TaskSpec": (160,),
-}
 _PACKAGE = ".orch.v1."
-_RETIRED = {(_PACKAGE + message, number) for message, numbers in _RETIRED_FIELDS.items() for number in numbers}
 
 
 class _Declaration(NamedTuple):
@@ -71,20 +58,23 @@ def current() -> FileDescriptorSet:
 
 
 def broken_storage(released: FileDescriptorSet, later: FileDescriptorSet) -> list[str]:
-    """Returns the parts of stored messages that a later version has removed or changed."""
-    return _broken(released, later, STORED, _RETIRED)
+    """Returns the parts of stored messages that a later version has changed, or removed without reserving them."""
+    return _broken(released, later, STORED, _reserved(later))
 
 
 def broken_upgrade(released: FileDescriptorSet, later: FileDescriptorSet) -> list[str]:
-    """Like `broken_storage` for the calls of an upgrade. A field may go if its number is reserved."""
-    reserved = {
-        (_PACKAGE + message.name, number)
-        for file in later.file
-        for message in file.message_type
-        for numbers in message.reserved_range
-        for number in range(numbers.start, numbers.end)
-    }
-    return _broken(released, later, UPGRADE_CALLS, reserved | _RETIRED)
+    """Like `broken_storage` for the calls of an upgrade."""
+    return _broken(released, later, UPGRADE_CALLS, _reserved(later))
+
+
+def _reserved(descriptors: FileDescriptorSet) -> set[tuple[str, int]]:
+    reserved = set()
+    for file in descriptors.file:
+        for kind in (*file.message_type, *file.enum_type):
+            for numbers in kind.reserved_range:
+                end = numbers.end + 1 if isinstance(kind, EnumDescriptorProto) else numbers.end
+                reserved.update((_PACKAGE + kind.name, number) for number in range(numbers.start, end))
+    return reserved
 
 
 def _broken(
@@ -117,8 +107,6 @@ def _counterpart(old: _Declaration, members: list[_Declaration]) -> _Declaration
     # Looking for the name first finds two fields that have swapped their numbers.
     matches = [each for each in members if each.name == old.name]
     if old.parent.removeprefix(_PACKAGE) not in READ_AS_JSON:
-        # A field that only the schema migration reads has the prefix old_, and its successor may have taken its name.
-        matches += [each for each in members if each.name == f"old_{old.name}"]
         matches = matches or [each for each in members if each.number == old.number]
     return next((each for each in matches if (each.number, each.encoding) == (old.number, old.encoding)), None)
 

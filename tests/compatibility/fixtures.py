@@ -1,8 +1,9 @@
-"""The files that `record.py` writes for each release. docs/internals/development.md lists them."""
+"""The files that `record.py` writes for each release. README.md in this directory lists them."""
 
 import io
 import json
 import lzma
+import re
 import subprocess
 import warnings
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -25,6 +26,8 @@ from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.upgrade.checks import load_schema
+from orch_model.compatibility import PREVIOUS_RELEASE, version_key
+from orch_model.old_keys import NEW_NAMES
 from orch_proto.control_pb2 import AuditRecord, ClusterEvent
 from orch_rpc.backups import Backup, read_backup
 from support.cluster.playground_driver import Playground
@@ -36,6 +39,8 @@ SUBNET = "172.31.249.0/24"
 PASSWORD = "open sesame"
 #: The variables of the stack files.
 VARIABLES = {"PASSWORD": PASSWORD, "STAFF": f"ann:{PASSWORD}"}
+#: Finds the old keys in a recorded stack file.
+OLD_KEY = re.compile(rf"(?<=[ ,{{.])({'|'.join(NEW_NAMES)})(?=[:=])")
 
 
 @dataclass(frozen=True)
@@ -47,18 +52,29 @@ class Release:
     def __str__(self) -> str:
         return self.directory.name
 
+    def has(self, name: str) -> bool:
+        """Returns whether the release has left a file, such as "office.yml"."""
+        return (self.directory / name).exists()
+
+    @property
+    def recorded(self) -> dict[str, Any]:
+        """What the running cluster reported, in the words of its own protocol."""
+        return json.loads(lzma.decompress((self.directory / "expected.json.xz").read_bytes()))
+
     @cached_property
     def expected(self) -> dict[str, Any]:
-        """What the running cluster reported, with today's names for the fields and enum values."""
-        expected: dict[str, Any] = json.loads(lzma.decompress((self.directory / "expected.json.xz").read_bytes()))
-        if not (self.directory / "protocol.binpb").exists():
-            return expected
-        for objects in (expected["objects"], expected["etcd_objects"]):
+        """Like `recorded`, with today's names, and without the fields that only the schema migration reads."""
+        expected = self.recorded
+        for objects in (expected["objects"], expected.get("etcd_objects", {})):
             for kind in KINDS:
                 self._update_names(objects.get(kind.__name__, {}), kind)
         self._update_names(expected["history"]["events"], ClusterEvent)
         self._update_names(expected["history"]["audit"], AuditRecord)
         return expected
+
+    def as_recorded(self, item: StoreObject) -> dict[str, Any]:
+        """Returns an object that is not migrated yet in the form of `recorded`, with its old fields."""
+        return as_json(self._message_classes[item.DESCRIPTOR.full_name].FromString(item.SerializeToString()))
 
     @cached_property
     def protocol(self) -> FileDescriptorSet:
@@ -76,10 +92,7 @@ class Release:
             # protobuf decodes bytes fields in a way that Python 3.15 warns about.
             with warnings.catch_warnings(action="ignore", category=FutureWarning):
                 old = ParseDict(fields, self._message_classes[kind.DESCRIPTOR.full_name]())
-            new = kind.FromString(old.SerializeToString())
-            new.DiscardUnknownFields()
-            assert new.ByteSize() == old.ByteSize(), f"{kind.__name__} {key} has a field that is no longer declared"
-            recorded[key] = as_json(new)
+            recorded[key] = as_json(kind.FromString(old.SerializeToString()))
 
     def unpack(self, name: str, target: Path) -> Path:
         """Unpacks an archive, such as "node-1", with its modes, and returns the target."""
@@ -88,8 +101,18 @@ class Release:
         return target
 
 
-#: The releases whose state this version reads. Earlier ones keep their stack files, and what tests of refusals need.
-RELEASES = [Release(path.parent) for path in sorted(DIRECTORY.glob("*/protocol.binpb"))]
+#: Every recorded format, oldest first.
+RELEASES = sorted(
+    (Release(path.parent) for path in DIRECTORY.glob("*/protocol.binpb")),
+    key=lambda release: ("." in str(release), version_key(str(release)), str(release)),
+)
+#: The only release from which a rolling upgrade starts.
+PREVIOUS = Release(DIRECTORY / PREVIOUS_RELEASE)
+
+
+def with_new_names(text: str) -> str:
+    """Returns a stack file with the new name of each old key."""
+    return OLD_KEY.sub(lambda old: NEW_NAMES[old[0]], text)
 
 
 def backup_of(release: Release) -> Backup:
@@ -142,5 +165,5 @@ def losses(recorded: Any, found: Any, path: str = "") -> Iterator[str]:
     elif isinstance(recorded, list) and isinstance(found, list) and len(recorded) == len(found):
         for position, pair in enumerate(zip(recorded, found, strict=True)):
             yield from losses(*pair, f"{path}/{position}")
-    elif recorded != found:
+    elif recorded != found and (recorded, found) != ("", None):
         yield f"{path}: {recorded!r:.200} is now {found!r:.200}"

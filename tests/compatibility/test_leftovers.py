@@ -3,15 +3,14 @@
 import asyncio
 
 import pytest
-from orch_manager.upgrade.leftovers import drop_node_policies
 
 from orch_manager.state.objects import is_guest
 from orch_manager.state.queries import redacted
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import PendingState, Transaction
+from orch_manager.upgrade.steps.old_fields_pb2 import OldNodeSpec, OldStackRelease
 from orch_model.access.teams import lacks_team
 from orch_proto.control_pb2 import Spec, UpdateRequest
-from orch_proto.objects_pb2 import Cluster, Network, Node, Service
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, StackRelease
 from orch_proto.specs_pb2 import NodeSpec, Team
 from orch_rpc.request_parsing import parse_request
 
@@ -32,18 +31,11 @@ def test_a_former_guest_of_a_network_stays_a_guest(prefix: str) -> None:
     assert not is_guest(State(), other, network)
 
 
-def test_the_notes_of_an_earlier_upgrade_are_not_shown() -> None:
-    """They name the objects of all teams."""
-    assert b"payroll" not in redacted(Cluster(upgrade_notes=b"payroll")).SerializeToString()
-
-
-def test_a_node_with_a_reserved_field_can_be_updated() -> None:
-    """A client sends back the spec that it has read. 0.2.0 accepted and stored an empty `policy` in it."""
-    empty_policy = b"\xf2\x01\x00"
-    state = State()
-    state.put(Node(id="old", spec=NodeSpec.FromString(empty_policy)))
-    transaction = Transaction(PendingState(state), 1)
-    drop_node_policies(transaction)
-    shown = redacted(transaction.all(Node)[0]).node
-    request = UpdateRequest(spec=Spec(node=shown.spec))
+def test_old_fields_are_not_shown_before_the_migration() -> None:
+    """They hold stack files and passwords, and a client that sent one back in an update would be refused."""
+    release = StackRelease.FromString(OldStackRelease(source="payroll").SerializeToString())
+    assert b"payroll" not in redacted(Stack(history=[release])).SerializeToString()
+    assert b"payroll" not in redacted(Cluster(migration_notes=[{"team": "payroll"}])).SerializeToString()
+    node = Node(spec=NodeSpec.FromString(OldNodeSpec(policy={}).SerializeToString()))
+    request = UpdateRequest(spec=Spec(node=redacted(node).node.spec))
     assert asyncio.run(parse_request("Control/Update", UpdateRequest, request.SerializeToString())) == request

@@ -1,4 +1,4 @@
-"""The protocol keeps the messages that the previous release has stored, and what an upgrade from it needs."""
+"""The protocol keeps the messages that any release has stored, and what an upgrade from the previous one needs."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,7 +7,18 @@ import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorSet
 
 from compatibility.descriptors import READ_AS_JSON, STORED, UPGRADE_CALLS, broken_storage, broken_upgrade, current
-from compatibility.fixtures import RELEASES, Release
+from compatibility.fixtures import PREVIOUS, RELEASES, Release
+
+#: What 0.1.0 changed in the protocol of commit 75712514, and why the stored data still opens.
+CHANGED_BEFORE_0_1_0 = {
+    ".orch.v1.Assignment.service",  # never stored
+    ".orch.v1.AutoscaleConfig.metric_query",  # refused by admission
+    ".orch.v1.AutoscaleConfig.metric_target",
+    ".orch.v1.ChangeAction.CHANGE_ACTION_UPDATE",  # now CHANGE_ACTION_REPLACE
+    ".orch.v1.Cluster.unlock_keys",  # converted by first_format.py
+    ".orch.v1.Privileges.allow_new_privileges",
+    ".orch.v1.TaskStatus.notice",  # empty now equals absent
+}
 
 
 def test_a_release_is_recorded() -> None:
@@ -17,17 +28,16 @@ def test_a_release_is_recorded() -> None:
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_stored_messages_are_unchanged(release: Release) -> None:
-    """None of their fields and enum values is removed, renumbered or retyped."""
-    broken = broken_storage(release.protocol, current())
-    assert not broken, (
-        "keep a stored field until after the next feature release, so that the schema migration can read it"
+    """None of their fields and enum values is renumbered or retyped, and no number is used again."""
+    broken = {each.partition(" ")[0] for each in broken_storage(release.protocol, current())}
+    assert broken == (CHANGED_BEFORE_0_1_0 if release is RELEASES[0] else set()), (
+        "reserve the number of a removed field, and declare the field in old_fields.proto if a step needs its value"
     )
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_the_last_release_can_be_upgraded(release: Release) -> None:
+def test_the_last_release_can_be_upgraded() -> None:
     """Its nodes and managers understand this version until it is their turn."""
-    assert not broken_upgrade(release.protocol, current())
+    assert not broken_upgrade(PREVIOUS.protocol, current())
 
 
 def test_the_guarded_names_exist() -> None:
@@ -111,10 +121,7 @@ def test_a_removal_is_found_and_an_addition_is_not(path: str, members: str) -> N
 
 
 def test_the_rest_of_the_protocol_may_change() -> None:
-    """So may a field of an upgrade's call, if its number is never used again.
-
-    A stored field stays for schema migrations.
-    """
+    """So may a stored field or one of an upgrade's call, if its number is never used again."""
 
     def retire(message: Any) -> None:
         number = message.field.pop().number
@@ -124,4 +131,4 @@ def test_the_rest_of_the_protocol_may_change() -> None:
     assert not changed("ApplyStackRequest", lambda message: message.field.pop())
     assert changed("UpdateRequest", lambda message: message.field.pop())
     assert not changed("UpdateRequest", retire)
-    assert changed("Meta", retire)
+    assert not changed("Meta", retire)

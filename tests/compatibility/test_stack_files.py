@@ -1,17 +1,15 @@
 """The stack files of every orch release keep loading, once their old keys have the new names."""
 
-import re
 import shutil
 from pathlib import Path
 
 import pytest
 
 import orch
-from compatibility.fixtures import DIRECTORY, VARIABLES
+from compatibility.fixtures import DIRECTORY, OLD_KEY, VARIABLES, with_new_names
 from orch_model.old_keys import NEW_NAMES
 
 FILES = sorted(DIRECTORY.glob("*/*.yml"))
-OLD_KEY = re.compile(rf"(?<=[ ,{{.])({'|'.join(NEW_NAMES)})(?=[:=])")
 WITH_OLD_KEYS = [DIRECTORY / "0.2.0/office.yml"]
 
 
@@ -40,5 +38,5 @@ def test_a_file_with_old_keys_loads_once_they_are_renamed(path: Path, tmp_path: 
     assert advised == {NEW_NAMES[old] for old in OLD_KEY.findall(text)}
 
     renamed = shutil.copytree(path.parent, tmp_path / "copy") / path.name
-    renamed.write_text(OLD_KEY.sub(lambda old: NEW_NAMES[old[0]], text))
+    renamed.write_text(with_new_names(text))
     test_a_released_stack_file_loads(renamed)
