@@ -25,7 +25,7 @@ from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addr
 from orch_agent.daemon.api import DaemonService
 from orch_agent.daemon.bootstrap import create_trust, initial_objects
 from orch_agent.daemon.cluster_node import ClusterNode
-from orch_agent.daemon.directories import acquire_lock, ensure_tmpfs
+from orch_agent.daemon.directories import acquire_lock, convert_old_files, ensure_tmpfs
 from orch_agent.daemon.join_check import CANNOT_JOIN, JoinCheck
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_files import manager_account
@@ -618,6 +618,7 @@ def main() -> None:
         ensure_tmpfs(options.run_dir)  # In rootless mode, the subdirectories are already mounted.
     if not acquire_lock(options.state_dir / "orchd.lock"):
         sys.exit(f"orchd: another orchd uses {options.state_dir}; stop it first, or use a different --state-dir")
+    convert_old_files(options.state_dir)
     os.umask(0o077)  # Other users can enter the state directory and the run directory, but must find nothing to read.
     options = _with_accounts(options)
     share_heap()

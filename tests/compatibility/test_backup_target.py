@@ -1,4 +1,4 @@
-"""A bare host restores a cluster from the backup target of every release."""
+"""A bare host restores a cluster from the backup target of every release that had one."""
 
 import os
 from functools import partial
@@ -9,11 +9,14 @@ import pytest
 from compatibility.fixtures import PASSWORD, RELEASES, Release
 from support.cluster.playground_driver import Playground, unique_subnet
 from support.cluster.shared_playgrounds import running_playground
+from support.tiers import sampled_in_ci
+
+#: Backup targets exist since 0.2.0. CI restores the oldest, which needs the most schema steps.
+WITH_TARGET = [release for release in RELEASES if release.has("target.tar.xz")]
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.long
+@pytest.mark.parametrize("release", sampled_in_ci(WITH_TARGET, WITH_TARGET[0]), ids=str)
 def test_cluster_is_restored(release: Release, tmp_path: Path) -> None:
     """The recovery key opens the state, the images with their bases, and the volumes."""
     target = release.unpack("target", tmp_path) / "target"

@@ -1,7 +1,11 @@
-"""A node continues from the state directory and the run directory of the previous release."""
+"""A node continues from the state directory of every release, and from the run directory of the previous one.
+
+Only a rolling upgrade keeps the run directory. An offline upgrade stops the containers, and deletes it.
+"""
 
 import os
-from functools import partial
+from collections.abc import Callable
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +13,7 @@ import pytest
 
 from compatibility.fixtures import (
     PASSWORD,
+    PREVIOUS,
     RELEASES,
     SUBNET,
     VARIABLES,
@@ -18,10 +23,12 @@ from compatibility.fixtures import (
     wiki_status,
 )
 from orch._connection.contexts import Context
+from orch_agent.daemon.directories import convert_old_files
 from orch_agent.host.membership import NodeStateFile
 from orch_agent.logs.log_records import parse_record
 from orch_agent.observability.request_history import RequestHistory
 from orch_agent.observability.usage_history import UsageHistory
+from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.kept_containers import KeptContainers
 from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.btrfs.pool import LOOPBACK_IMAGE
@@ -30,21 +37,34 @@ from orch_agent.volumes.unpacking import unpack
 from orch_images.store import ImageStore
 from orch_proto.node_pb2 import UsageCall
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
+from orch_rpc.certificates import is_issued_by
 from orch_rpc.identity import IdentityStore
 from orch_runtime.supervisor.container import load_container
 from support.cluster.playground_driver import Playground, wait_for
 from support.cluster.shared_playgrounds import running_playground
+from support.tiers import sampled_in_ci
 
-pytestmark = [
-    pytest.mark.parametrize("release", RELEASES, ids=str),
-    pytest.mark.guarantee("upgrades keep containers running"),
-]
+pytestmark = pytest.mark.guarantee("upgrades keep containers running")
+
+#: Commit 75712514 kept no history of usage, no files of stopped containers, and no earlier certificates.
+FIRST = RELEASES[0]
+
+type Unpack = Callable[[Release, str], Path]
+
+
+def releases_with(name: str) -> list[Release]:
+    return [release for release in RELEASES if release.has(name)]
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Unpack:
+    """Returns a node's directories `state` and `run`. Each archive is unpacked only once."""
+    return cache(lambda release, node: release.unpack(node, tmp_path_factory.mktemp(node)))
 
 
 @pytest.fixture
-def worker(release: Release, tmp_path: Path) -> Path:
-    """The worker's directories `state` and `run`."""
-    return release.unpack("node-2", tmp_path / "node-2")
+def worker(release: Release, unpacked: Unpack) -> Path:
+    return unpacked(release, "node-2")
 
 
 def recorded_node(release: Release) -> dict[str, Any]:
@@ -52,11 +72,16 @@ def recorded_node(release: Release) -> dict[str, Any]:
     return next(node for node in nodes if node["description"]["hostname"] == "node-2")
 
 
+def is_running(task: dict[str, Any]) -> bool:
+    return bool(task["status"]["state"] == "TASK_STATE_RUNNING")
+
+
 def assert_orders(directory: Path) -> None:
     assert (directory / "orders").read_text() == "first order\n"
     assert (directory / "latest").readlink() == Path("orders")
 
 
+@pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_membership_and_certificates(release: Release, worker: Path) -> None:
     """The node knows its ID and its managers, and has its current and its retired certificate."""
     node, identities = recorded_node(release), IdentityStore(worker / "state")
@@ -65,19 +90,21 @@ def test_membership_and_certificates(release: Release, worker: Path) -> None:
     assert identity is not None
     assert (membership.node_id, membership.managers) == (node["id"], ("172.31.249.11:2377",))
     assert (identity.name, identity.roots_digest) == (node["id"], node["certificate"]["roots_digest"])
-    assert [each.name for each in identities.retired()] == [node["id"]]
+    assert [each.name for each in identities.retired()] == ([] if release == FIRST else [node["id"]])
     identity.check_valid(release.expected["unix_ms"])
 
 
 @pytest.mark.parametrize("node", ["node-1", "node-2"])
-def test_images(release: Release, tmp_path: Path, node: str) -> None:
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_images(release: Release, unpacked: Unpack, node: str) -> None:
     """The image keeps its name and its files, whether it was built on the node or came from another."""
-    store = ImageStore(release.unpack(node, tmp_path) / "state/images", durable=False)
+    store = ImageStore(unpacked(release, node) / "state/images", durable=False)
     store.collect_garbage()
     (layer,) = store.lower_dirs(store.resolve("notes:1"))
     assert Path(layer, "site/index.html").read_text() == "from the image\n"
 
 
+@pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_volumes_and_containers(release: Release, worker: Path) -> None:
     """A volume keeps its labels and data, and a stopped container keeps its image and its anonymous volume."""
     (worker / "state/volumes" / LOOPBACK_IMAGE).unlink(missing_ok=True)  # the store would mount it
@@ -85,6 +112,8 @@ def test_volumes_and_containers(release: Release, worker: Path) -> None:
     data = volumes.inspect("shop_data")
     assert (data.damage, data.labels["keep"]) == ("", "yes")
     assert_orders(Path(data.path))
+    if release == FIRST:
+        return
     (container,) = KeptContainers(worker / "state/containers").records.values()
     assert container.image_id == ImageStore(worker / "state/images").resolve("notes:1").id
     copies = release.expected["objects"]["VolumeCopy"].values()
@@ -92,16 +121,29 @@ def test_volumes_and_containers(release: Release, worker: Path) -> None:
     assert sorted({*container.volumes, *recorded}) == list(volumes.names())
 
 
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_logs_and_finished_jobs(release: Release, unpacked: Unpack, worker: Path) -> None:
+    """The database's log can be read, and the nodes remember the jobs that must not run again."""
+    states = [unpacked(release, "node-1") / "state", worker / "state"]
+    for state in states * 2:  # The second start finds nothing to convert.
+        convert_old_files(state)
+    tasks = release.expected["objects"]["Task"].values()
+    jobs = [task["id"] for task in tasks if task["service_name"] == "shop_report"]
+    assert jobs
+    assert all(any(job in FinishedJobs(state / "finished-jobs") for state in states) for job in jobs)
+    (database,) = (task for task in tasks if task["service_name"] == "shop_db" and is_running(task))
+    line = parse_record((worker / "state/logs" / database["id"] / "container.log").read_bytes())
+    assert line is not None
+    assert line.line == b"started\n"
+
+
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index(PREVIOUS) :], ids=str)
 def test_task_records(release: Release, worker: Path) -> None:
-    """The agent and the supervisor find the running tasks, with their secrets and their logs."""
+    """The agent and the supervisor find the running tasks, with their secrets."""
     tasks, node_id = release.expected["objects"]["Task"], recorded_node(release)["id"]
     records = TaskRecords(worker / "run/tasks").load()
     running = {each.task.id: each for each in records if each.status.state == TASK_STATE_RUNNING}
-    assert running.keys() == {
-        key
-        for key, task in tasks.items()
-        if (task["node_id"], task["status"]["state"]) == (node_id, "TASK_STATE_RUNNING")
-    }
+    assert running.keys() == {key for key, task in tasks.items() if task["node_id"] == node_id and is_running(task)}
     for record in running.values():
         recorded = tasks[record.task.id]
         assert not list(losses(recorded["spec"], as_json(record.task.spec)))
@@ -110,11 +152,9 @@ def test_task_records(release: Release, worker: Path) -> None:
         assert container.pid == recorded["status"]["container"]["pid"]
     (database,) = (record for record in running.values() if record.task.service_name == "shop_db")
     assert [secret.spec.data for secret in database.dependencies.secrets.values()] == [PASSWORD.encode()]
-    line = parse_record((worker / "state/logs" / database.task.id / "container.log").read_bytes())
-    assert line is not None
-    assert line.line == b"started\n"
 
 
+@pytest.mark.parametrize("release", RELEASES[1:], ids=str)
 def test_history_of_usage(release: Release, worker: Path) -> None:
     """The node still knows how much memory it used."""
     history, now_ms = UsageHistory(), release.expected["unix_ms"] // 10_000 * 10_000
@@ -124,6 +164,7 @@ def test_history_of_usage(release: Release, worker: Path) -> None:
     assert any(history.answer(week, now_ms).node.memory)
 
 
+@pytest.mark.parametrize("release", releases_with("office.yml"), ids=str)
 def test_history_of_requests(release: Release, worker: Path) -> None:
     """The node still knows the request that it has passed on."""
     history, now_ms = RequestHistory(), release.expected["unix_ms"] // 10_000 * 10_000
@@ -134,6 +175,7 @@ def test_history_of_requests(release: Release, worker: Path) -> None:
 
 
 @pytest.mark.needs("root")
+@pytest.mark.parametrize("release", releases_with("volume.tar"), ids=str)
 def test_exported_volume(release: Release, tmp_path: Path) -> None:
     """An exported volume can be imported."""
     with (release.directory / "volume.tar").open("rb") as archive:
@@ -141,13 +183,16 @@ def test_exported_volume(release: Release, tmp_path: Path) -> None:
     assert_orders(tmp_path)
 
 
+@pytest.mark.parametrize("release", releases_with("ci.orch-context"), ids=str)
 def test_context(release: Release) -> None:
     """A user's context file can be imported."""
     context = Context.from_json((release.directory / "ci.orch-context").read_text(), "the fixture")
     assert (context.name, context.endpoints) == ("ci", ("172.31.249.11:2377",))
+    assert is_issued_by(context.certificate.encode(), [context.roots.encode()])
 
 
-@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("release", sampled_in_ci(RELEASES, FIRST, PREVIOUS), ids=str)
 def test_cluster_starts(release: Release, tmp_path: Path) -> None:
     """Both nodes start on the recorded directories, as after a power loss, and run the stack with its data.
 
@@ -165,7 +210,7 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
         cluster.start()
         cluster.orch("cluster", "unlock", stdin=release.expected["unlock_key"])
         recorded = release.expected["objects"]["Task"]
-        count = sum(task["status"]["state"] == "TASK_STATE_RUNNING" for task in recorded.values())
+        count = sum(map(is_running, recorded.values()))
 
         def is_replaced() -> bool:
             return len([task for task in cluster.running() if task.id not in recorded]) == count
@@ -174,10 +219,15 @@ def test_cluster_starts(release: Release, tmp_path: Path) -> None:
         assert cluster.get(8080, "/index.html") + cluster.get(8080, "/page.html") == "from the image\nwelcome\n"
         files = cluster.orch("exec", "shop_db", "/busybox", "cat", "/data/latest", "/run/secrets/password").stdout
         assert files == f"first order\n{PASSWORD}"
-        cluster.orch("cp", "note:/note", str(tmp_path))
-        assert (tmp_path / "note").read_text() == "kept\n"
-        check_office(cluster)
-        if (release.directory / "blog.yml").exists():  # since 0.3.0
+        assert cluster.orch("logs", "shop_db").stdout.count("started") >= 2, "the old task's log is missing"
+        jobs = {task.id for task in cluster.tasks("shop_report")}
+        assert jobs <= recorded.keys(), "the job has run again"
+        if release != FIRST:
+            cluster.orch("cp", "note:/note", str(tmp_path))
+            assert (tmp_path / "note").read_text() == "kept\n"
+        if release.has("office.yml"):  # since 0.2.0
+            check_office(cluster)
+        if release.has("blog.yml"):  # since 0.3.0
             check_blog(cluster, release)
 
 

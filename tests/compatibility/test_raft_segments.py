@@ -1,8 +1,6 @@
 """The Raft log continues from the recorded segments of version 1, and never adds a frame to them."""
 
 import contextlib
-import json
-import lzma
 import random
 from dataclasses import dataclass, replace
 from itertools import count
@@ -57,8 +55,7 @@ class OldLog:
 def old(tmp_path_factory: pytest.TempPathFactory) -> OldLog:
     release = Release(FIXTURES / "75712514")
     directory = release.unpack("node-1", tmp_path_factory.mktemp("old-log")) / "state/manager"
-    unlock_key = json.loads(lzma.decompress((release.directory / "expected.json.xz").read_bytes()))["unlock_key"]
-    keys = read_key_file(OsFiles(), directory / "data.key", parse_key(unlock_key))
+    keys = read_key_file(OsFiles(), directory / "data.key", parse_key(release.recorded["unlock_key"]))
     snapshot = max(directory.glob("snapshots/*.snap"))
     segments = {path.name: path.read_bytes().rstrip(b"\0") for path in sorted(directory.glob("log/*.log"))}
     assert [version_of(content) for content in segments.values()] == [1, 1]

@@ -1,8 +1,9 @@
-"""Prepares the daemon's run directory and locks its state directory."""
+"""Prepares the daemon's run directory, and locks its state directory and converts old files in it."""
 
 import fcntl
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from orch_kernel.mounts import MS_NODEV, MS_NOSUID, TMPFS_MAGIC, filesystem_magic, mount
@@ -39,3 +40,10 @@ def acquire_lock(path: Path) -> bool:
             time.sleep(LOCK_POLL_S)
         else:
             return True
+
+
+def convert_old_files(state_dir: Path) -> None:
+    """Converts the node's own files that an earlier version of orch stored in another form. It can be repeated."""
+    # The directory of `FinishedJobs` had this name before 0.1.0. The rename fails if the new one is already in use.
+    with suppress(OSError):
+        (state_dir / "completions").rename(state_dir / "finished-jobs")
