@@ -59,7 +59,7 @@ def test_routes_split_and_merge_without_a_gap(lab: Lab, net: NetworkClient) -> N
 
 
 def test_a_router_with_a_route_for_each_subnet_is_adopted_without_a_gap(lab: Lab, net: NetworkClient) -> None:
-    """The routes that orch 0.2.0 has left are deleted only after the merged routes are in place."""
+    """The routes that a restarted network process finds are deleted only after the merged routes are in place."""
     net.network_set(FRONT)
     net.subnets_set(SUBNETS)
     lab.kill()

@@ -153,7 +153,7 @@ def test_an_error_has_the_line_of_its_label(labels: str) -> None:
 
 
 def test_a_host_may_have_the_name_of_an_option() -> None:
-    """These were valid in 0.1.0."""
+    """Such a host comes first, or after ``host=``."""
     assert parse_routes("login,port=80 host=public") == [Route(host="login", port=80), Route(host="public")]
 
 
