@@ -39,8 +39,8 @@ def enter(
     writable: Collection[Path],
     readable: Collection[Path],
     hidden: Collection[Path],
-    sources: Mapping[Path, Path] = {},
-    files: Mapping[Path, bytes] = {},
+    sources: Mapping[Path, Path] = frozendict(),
+    files: Mapping[Path, bytes] = frozendict(),
 ) -> None:
     """Moves this thread into a private root directory that contains only the given paths and an empty /tmp.
 

@@ -130,10 +130,10 @@ async def read_source(connection: Connection, name: str, *, only_variables: bool
 def edit_stack(
     source: GetStackSourceResponse,
     *,
-    variables: Mapping[str, str] = {},
+    variables: Mapping[str, str] = frozendict(),
     removed_variables: Collection[str] = (),
-    environment: Mapping[str, str] = {},
-    files: Mapping[str, str] = {},
+    environment: Mapping[str, str] = frozendict(),
+    files: Mapping[str, str] = frozendict(),
 ) -> LoadedStack:
     """Loads a stack from its stored source with a change, for `Stacks.plan` and `Stacks.deploy`. It needs no checkout.
 

@@ -41,7 +41,9 @@ def name_of(sources: StackSources) -> StackName:
     return loader.stack_name(sources.files, sources.options)
 
 
-def load(sources: StackSources, *, check_only: bool = False, stored_variables: Mapping[str, str] = {}) -> LoadedStack:
+def load(
+    sources: StackSources, *, check_only: bool = False, stored_variables: Mapping[str, str] = frozendict()
+) -> LoadedStack:
     """Runs the Compose loader on the files, and returns the stack for `load_stack` or `Stacks.load`.
 
     Raises:

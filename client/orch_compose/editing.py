@@ -31,7 +31,7 @@ def load_edited(
     files: Mapping[str, str],
     variables: Mapping[str, str],
     removed_variables: Collection[str],
-    environment: Mapping[str, str] = {},
+    environment: Mapping[str, str] = frozendict(),
 ) -> LoadedStack:
     """Returns a stack as its stored source describes it after a change. `orch.edit_stack` explains the arguments.
 

@@ -71,20 +71,20 @@ class LoadedStack(NamedTuple):
     inactive_services: tuple[str, ...] = ()
     #: The file and line where each route is defined, by route name such as ``shop.example.com/api``. The client uses
     #: them to locate the managers' errors about a route.
-    route_marks: Mapping[str, Mark] = {}
+    route_marks: Mapping[str, Mark] = frozendict()
     #: The full names of the services that have no ``restart``, ``deploy``, route or published port. A deploy lets them
     #: finish when they exit with code 0.
     may_finish: tuple[str, ...] = ()
     #: Set if the stack was loaded from the source that its release has stored, by `orch.edit_stack`.
     edit: StackEdit | None = None
     #: The origins of the secrets and configs, by their names.
-    content_origins: Mapping[str, ContentOrigin] = {}
+    content_origins: Mapping[str, ContentOrigin] = frozendict()
     #: The project directory, against which relative paths were resolved.
     directory: str = ""
     #: The mounts of files and directories on the client, which the nodes may not be able to see.
     relative_mounts: tuple[RelativeMount, ...] = ()
     #: The top-level volumes whose keys start with `DIRECTORY_VOLUME_PREFIX`, by key, even if no service names them.
-    directory_volumes: Mapping[str, VolumeSpec] = {}
+    directory_volumes: Mapping[str, VolumeSpec] = frozendict()
     #: The directory that ``~`` stands for.
     home: str = ""
 

@@ -95,7 +95,7 @@ class LoadOptions(NamedTuple):
     env_files: tuple[SourceFile, ...] = ()
     names_after_file: bool = True
     warnings: tuple[Problem, ...] = ()
-    stored_variables: Mapping[str, str] = {}
+    stored_variables: Mapping[str, str] = frozendict()
     keeps_content: bool = False
 
 

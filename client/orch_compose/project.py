@@ -54,7 +54,7 @@ class Definition(NamedTuple):
 
     name: str
     external: bool
-    labels: Mapping[str, str] = {}
+    labels: Mapping[str, str] = frozendict()
     #: For a network, the IP versions (4, 6 or both) for which the file gives a subnet.
     subnets: frozenset[int] = frozenset()
 

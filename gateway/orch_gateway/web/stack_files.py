@@ -27,8 +27,8 @@ async def load(
     user: str,
     source: GetStackSourceResponse,
     *,
-    files: Mapping[str, str] = {},
-    variables: Mapping[str, str] = {},
+    files: Mapping[str, str] = frozendict(),
+    variables: Mapping[str, str] = frozendict(),
     removed_variables: Sequence[str] = (),
 ) -> LoadedStack:
     """Does what `orch.edit_stack` does, and raises the same errors, but parses the files in a sandboxed child process.

@@ -8,7 +8,6 @@ that one new entry does not make all later ones look changed.
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
@@ -79,7 +78,7 @@ def _replacing_parts(old: Message, new: Message) -> tuple[str, ...]:
     return tuple(f"{path}." for path, effect in effects.changes(old, new).items() if effect == EFFECT_REPLACES)
 
 
-def field_changes(old: Message, new: Message, names: Mapping[str, str] = MappingProxyType({})) -> list[FieldChange]:
+def field_changes(old: Message, new: Message, names: Mapping[str, str] = frozendict()) -> list[FieldChange]:
     """Returns the settings that differ between two specs, under their keys in a stack file.
 
     Values that often contain passwords are hidden. Pass the result through `PlanValues` before a client gets it.

@@ -56,7 +56,10 @@ def project() -> GetStackSourceResponse:
 
 
 def edit(
-    stored: GetStackSourceResponse, files: Mapping[str, str] = {}, removed: Sequence[str] = (), **variables: str
+    stored: GetStackSourceResponse,
+    files: Mapping[str, str] = frozendict(),
+    removed: Sequence[str] = (),
+    **variables: str,
 ) -> LoadedStack:
     return load_edited(stored, files=files, variables=variables, removed_variables=removed)
 

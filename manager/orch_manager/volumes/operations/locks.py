@@ -138,7 +138,7 @@ def switch(
     operation_id: str,
     *,
     is_source_empty: bool = False,
-    forms: Mapping[str, bool] = {},
+    forms: Mapping[str, bool] = frozendict(),
 ) -> None:
     """Makes the target's copies current, unlocks them, and records that the operation has succeeded.
 
