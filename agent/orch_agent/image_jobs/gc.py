@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
+from itertools import batched
 from pathlib import Path
 
 import grpc
@@ -259,11 +260,8 @@ class ImageGarbageCollector:
         if channel is None:
             raise CollectionRefused("cannot remove images: no manager is available to confirm that they are unused")
         needed: set[str] = set()
-        for start in range(0, len(candidates), defaults.WANTED_IMAGES_MAX):
-            request = dispatcher.WantedImagesRequest(
-                node_id=self._node_id,
-                images=[_image_names(image) for image in candidates[start : start + defaults.WANTED_IMAGES_MAX]],
-            )
+        for batch in batched(candidates, defaults.WANTED_IMAGES_MAX, strict=False):
+            request = dispatcher.WantedImagesRequest(node_id=self._node_id, images=map(_image_names, batch))
             try:
                 with closed_channel_as_error():
                     stub = dispatcher_pb2_grpc.RelayStub(channel)

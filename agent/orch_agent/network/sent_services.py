@@ -221,14 +221,14 @@ class SentServices:
         return changed
 
 
-def _split(rows: list[EndpointRow]) -> list[list[EndpointRow]]:
+def _split(rows: list[EndpointRow]) -> list[tuple[EndpointRow, ...]]:
     """Splits task rows into chunks of `TASKS_PER_PATCH`, one for each patch request.
 
     Without rows, there is one empty chunk, because a request must still carry the settings and the removals.
     """
     if not rows:
-        return [[]]
-    return [rows[start : start + TASKS_PER_PATCH] for start in range(0, len(rows), TASKS_PER_PATCH)]
+        return [()]
+    return list(itertools.batched(rows, TASKS_PER_PATCH, strict=False))
 
 
 def _view(assigned: AssignedObjects, network_id: str, node: LocalNode) -> _View | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import batched, chain
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet, family_of, format_address
@@ -212,14 +212,14 @@ def _are_equal[T](current: Iterable[T | None], desired: Iterable[T]) -> Generato
 
     Entries are compared by hash. None in ``current`` represents an entry that orch did not create, and is ignored.
     """
-    current_hashes = yield from _hash_in_steps(iter(current))
-    desired_hashes = yield from _hash_in_steps(iter(desired))
+    current_hashes = yield from _hash_in_steps(current)
+    desired_hashes = yield from _hash_in_steps(desired)
     return current_hashes == desired_hashes
 
 
-def _hash_in_steps(entries: Iterator[object]) -> Generator[None, None, set[int]]:
+def _hash_in_steps(entries: Iterable[object]) -> Generator[None, None, set[int]]:
     hashes: set[int] = set()
-    while step := list(islice(entries, _ENTRIES_PER_STEP)):
+    for step in batched(entries, _ENTRIES_PER_STEP, strict=False):
         hashes.update(hash(entry) for entry in step if entry is not None)
         yield
     return hashes

@@ -13,6 +13,7 @@ import errno
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import closing
+from itertools import batched
 from typing import Final
 
 from orch_kernel import KernelError
@@ -129,8 +130,7 @@ def _repair_set(nftables: Nftables, set_name: str, desired: Mapping[bytes, bytes
             break
         different = [key for key in current.keys() | desired.keys() if current.get(key) != desired.get(key)]
         try:
-            for start in range(0, len(different), _ELEMENTS_PER_BATCH):
-                keys = different[start : start + _ELEMENTS_PER_BATCH]
+            for keys in batched(different, _ELEMENTS_PER_BATCH, strict=False):
                 batch = nftables.batch(f"repair elements of {set_name}")
                 change_elements(batch, set_name, _subset(current, keys), _subset(desired, keys))
                 nftables.commit(batch)

@@ -13,6 +13,7 @@ import socket
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import batched
 from typing import NamedTuple
 
 from orch_kernel import KernelError
@@ -152,8 +153,8 @@ class NetlinkSocket:
         KernelError.
         """
         failures: list[KernelError] = []
-        for start in range(0, len(requests), _REQUESTS_PER_SEND):
-            failures += self._execute_at_once(requests[start : start + _REQUESTS_PER_SEND])
+        for batch in batched(requests, _REQUESTS_PER_SEND, strict=False):
+            failures += self._execute_at_once(batch)
         if failures:
             raise failures[0]
 

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
+from itertools import batched
 from typing import NamedTuple
 
 from orch_kernel import KernelError
@@ -226,8 +227,8 @@ class NftBatch:
         self._elements(_DELSETELEM, 0, table, name, [_element_frame(len(key), 0)[0] + key for key in keys])
 
     def _elements(self, kind: int, flags: int, table: str, name: str, encoded: list[bytes]) -> None:
-        for start in range(0, len(encoded), _ELEMENTS_PER_MESSAGE):
-            elements = nested(_LIST_ELEMENTS, *encoded[start : start + _ELEMENTS_PER_MESSAGE])
+        for part in batched(encoded, _ELEMENTS_PER_MESSAGE, strict=False):
+            elements = nested(_LIST_ELEMENTS, *part)
             self._add(kind, flags, text(_TABLE, table), text(_SET_NAME, name), elements)
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from copy import deepcopy
 from hashlib import sha256
 from io import BytesIO
-from itertools import chain, islice
+from itertools import batched, chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -149,9 +149,8 @@ class EventDatabase:
 
         Duplicate positions are ignored.
         """
-        remaining = iter(events)
         with self._sql:
-            while part := list(islice(remaining, _ROWS_PER_INSERT)):
+            for part in batched(events, _ROWS_PER_INSERT, strict=False):
                 nonces = BytesIO(os.urandom(len(part) * _NONCE_BYTES))  # one system call for all nonces
                 rows = [self._row(event, nonces.read(_NONCE_BYTES)) for event in part]
                 # Each row count needs its own large cached statement, so repeat rows up to a power of two. SQLite

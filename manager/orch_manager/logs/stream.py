@@ -5,6 +5,7 @@ import copy
 from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Final
 
 from orch_manager.logs.merge import WINDOW_S, LineMerger
@@ -215,10 +216,10 @@ class LogStream:
             self._summaries.add(source.node, batch.summary)
             await self._queue.put((source.node.id, []))
         has_lines = False
-        for start in range(0, len(batch.lines), _LINES_PER_ITERATION):
+        for part in batched(batch.lines, _LINES_PER_ITERATION, strict=False):
             await asyncio.sleep(0)
             lines = []
-            for line in self._checked(source, batch.lines[start : start + _LINES_PER_ITERATION]):
+            for line in self._checked(source, part):
                 if line.expired_until_unix_ms:
                     self._summaries.add_expiry(line.service_name, min(line.expired_until_unix_ms, now_unix_ms()))
                     await self._queue.put((source.node.id, []))

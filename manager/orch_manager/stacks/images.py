@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from typing import Any, Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -238,8 +239,7 @@ async def in_batches[Image](
     `asyncio.gather`.
     """
     results: list[Any] = []
-    for start in range(0, len(references), _CONCURRENT_LOOKUPS):
-        batch = references[start : start + _CONCURRENT_LOOKUPS]
+    for batch in batched(references, _CONCURRENT_LOOKUPS, strict=False):
         results += await asyncio.gather(*map(look_up, batch), return_exceptions=return_exceptions)
     return results
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import batched
 from typing import Final
 
 from orch_manager.admission import validation
@@ -351,8 +352,7 @@ class VolumeCalls:
     async def _record_removals(self, by_node: dict[str, list[str]]) -> None:
         with translate_errors("cannot record the removal of a volume"):
             for node_id, names in by_node.items():
-                for first in range(0, len(names), _REMOVALS_PER_WRITE):
-                    batch = names[first : first + _REMOVALS_PER_WRITE]
+                for batch in batched(names, _REMOVALS_PER_WRITE, strict=False):
                     write = partial(record_removal, node_id=node_id, volumes=batch)
                     await self._store.update(write, reason="remove volume")
             for name in sorted({name for names in by_node.values() for name in names}):

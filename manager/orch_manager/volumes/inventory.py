@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -162,8 +163,7 @@ def _writes(
     """Returns the transaction functions that make the store's records match a node's list of volumes."""
     changes = _differences(before, listed, names, is_pruned)
     writes = [
-        partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
-        for first in range(0, len(changes), _CHANGES_PER_WRITE)
+        partial(_apply, node_id=node_id, changes=batch) for batch in batched(changes, _CHANGES_PER_WRITE, strict=False)
     ]
     # A node may know that a copy was replaced when the managers, restored from a backup, do not.
     notes = {volume.name: volume.stale_below for volume in listed.volumes}
@@ -212,7 +212,7 @@ def _is_worth_recording(volume: LocalVolume) -> bool:
     return not volume.is_empty and not is_anonymous
 
 
-def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | VolumeCopy]) -> None:
+def _apply(transaction: Transaction, node_id: str, changes: Sequence[LocalVolume | VolumeCopy]) -> None:
     if transaction.get(Node, node_id) is None:
         return
     # A task may have created its volume since the listing, and records the copy itself when it starts.
