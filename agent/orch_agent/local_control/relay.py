@@ -19,15 +19,18 @@ class _LoopbackStream:
     """
 
     def __init__(self) -> None:
-        self._inputs: asyncio.Queue[RelayDown | None] = asyncio.Queue()
-        self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue()
+        self._inputs: asyncio.Queue[RelayDown] = asyncio.Queue()
+        self._outputs: asyncio.Queue[RelayOutput] = asyncio.Queue()
         self._taken = asyncio.Event()
         self.closed = asyncio.Event()
 
     async def read(self) -> RelayDown | None:
         if self.closed.is_set():
             return None
-        message = await self._inputs.get()
+        try:
+            message = await self._inputs.get()
+        except asyncio.QueueShutDown:
+            return None
         self._inputs.task_done()
         return message
 
@@ -47,10 +50,10 @@ class _LoopbackStream:
                 if request.HasField("input"):
                     self._inputs.put_nowait(RelayDown(input=request.input))
                     await self._inputs.join()
-        except OrchError:
+        except OrchError, asyncio.QueueShutDown:
             self.close()
 
-    async def next_output(self) -> RelayOutput | None:
+    async def next_output(self) -> RelayOutput:
         output = await self._outputs.get()
         self._taken.set()
         return output
@@ -58,8 +61,8 @@ class _LoopbackStream:
     def close(self) -> None:
         self.closed.set()
         self._taken.set()
-        self._inputs.put_nowait(None)
-        self._outputs.put_nowait(None)
+        self._inputs.shutdown()
+        self._outputs.shutdown()
 
 
 async def relay_locally(
@@ -86,11 +89,13 @@ async def relay_locally(
     view.spawn(serve())
     feeding = asyncio.create_task(stream.feed(requests)) if requests is not None else None
     try:
-        while (output := await stream.next_output()) is not None:
+        while True:
+            output = await stream.next_output()
             yield output
             if output.WhichOneof("output") in {"result", "error"}:
                 return
-        raise Unavailable("the call was interrupted", "the node ended it without a result", "try again")
+    except asyncio.QueueShutDown:
+        raise Unavailable("the call was interrupted", "the node ended it without a result", "try again") from None
     finally:
         stream.close()
         if feeding is not None:

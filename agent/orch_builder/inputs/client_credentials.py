@@ -1,6 +1,5 @@
 """Asks the client for a secret, a login or an SSH agent when a build needs it."""
 
-import contextlib
 import queue
 import threading
 from collections.abc import Callable
@@ -58,8 +57,7 @@ class ClientCredentials:
 
     def close(self) -> None:
         """Makes a thread that is waiting for an answer fail at once. Call it when the client disconnects."""
-        with contextlib.suppress(queue.Full):
-            self._answers.put_nowait(b"")
+        self._answers.shutdown()
 
     def _ask(self, topic: str, name: str, answer_type: object) -> Any:
         if not self._has_credentials:
@@ -70,6 +68,8 @@ class ClientCredentials:
                 try:
                     answer = protocol.parse_json(self._answers.get(timeout=_ANSWER_TIMEOUT_S))
                     self._known[topic, name] = msgspec.convert(answer, answer_type)
+                except queue.ShutDown:
+                    raise protocol.SessionBroken("the client disconnected before it answered") from None
                 except queue.Empty:
                     why = f"the client did not answer within {_ANSWER_TIMEOUT_S} s"
                     raise BuildError(f"cannot get the {topic} {name}: {why}; build again") from None

@@ -2,13 +2,13 @@
 
 import queue
 import threading
+from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
 
 from orch_images.digests import CHUNK_BYTES, ByteSource
 
 CHUNKS_AHEAD: Final = 4
-_POLL_S: Final = 0.05
 
 
 class ReadAhead:
@@ -20,7 +20,6 @@ class ReadAhead:
     def __init__(self, source: ByteSource) -> None:
         self._source = source
         self._chunks: queue.Queue[bytes | BaseException] = queue.Queue(CHUNKS_AHEAD)
-        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="read-ahead", daemon=True)
         self._chunk = b""
         self._at_end = False
@@ -32,7 +31,7 @@ class ReadAhead:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._stop.set()
+        self._chunks.shutdown(immediate=True)
         self._thread.join()
 
     def read(self, size: int, /) -> bytes:
@@ -48,20 +47,13 @@ class ReadAhead:
         return taken
 
     def _run(self) -> None:
-        try:
+        with suppress(queue.ShutDown):  # The reader wants no more.
             while True:
-                chunk = self._source.read(CHUNK_BYTES)
-                is_wanted = self._put(chunk)  # The empty chunk is queued too: it marks the end.
-                if not is_wanted or not chunk:
+                try:
+                    chunk = self._source.read(CHUNK_BYTES)
+                except BaseException as error:
+                    self._chunks.put(error)
                     return
-        except BaseException as error:
-            self._put(error)
-
-    def _put(self, chunk: bytes | BaseException) -> bool:
-        while not self._stop.is_set():
-            try:
-                self._chunks.put(chunk, timeout=_POLL_S)
-            except queue.Full:
-                continue
-            return True
-        return False
+                self._chunks.put(chunk)  # The empty chunk is queued too: it marks the end.
+                if not chunk:
+                    return

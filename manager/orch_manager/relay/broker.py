@@ -60,7 +60,7 @@ class Relay:
         #: Whether the node has ended the call with a result or an error.
         self.is_answered = False
         self._down: asyncio.Queue[RelayDown] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
-        self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
+        self._up: asyncio.Queue[RelayOutput] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
         """Sends a frame to the node, or drops it if the stream has closed."""
@@ -72,8 +72,6 @@ class Relay:
         """Yields the node's output, up to and including its result or error."""
         while True:
             output = await self._up.get()
-            if output is None:
-                return
             yield output
             if output.WhichOneof("output") in ("result", "error"):
                 return
@@ -89,9 +87,9 @@ class Relay:
         self.is_answered |= output.WhichOneof("output") in ("result", "error")
         await _put_unless(self._up, output, self.done)
 
-    async def ended(self, error: CallError | None) -> None:
-        """Tells the caller that the node's stream has ended, with an error if it was cut short."""
-        await _put_unless(self._up, RelayOutput(error=error) if error is not None else None, self.done)
+    async def ended(self, error: CallError) -> None:
+        """Tells the caller that the node's stream has ended. The caller sees `error` unless the node has answered."""
+        await _put_unless(self._up, RelayOutput(error=error), self.done)
 
 
 async def _put_unless[Frame](queue: asyncio.Queue[Frame], item: Frame, over: asyncio.Event) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import aclosing, asynccontextmanager, closing
+from contextlib import aclosing, asynccontextmanager, closing, suppress
 from typing import Any, Final
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
@@ -53,7 +53,7 @@ class TransferStreams:
     def __init__(self, registry: SessionRegistry, broker: RelayBroker) -> None:
         self.registry = registry
         self._broker = broker
-        self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue(_QUEUE_FRAMES)
+        self._outputs: asyncio.Queue[RelayOutput] = asyncio.Queue(_QUEUE_FRAMES)
         self._group = TaskGroup()
         self._active_s = 0.0
         #: The name of the node that has refused the transfer or become unreachable, or an empty string.
@@ -72,13 +72,14 @@ class TransferStreams:
                     await work
             except ExceptionGroup as errors:
                 failure = errors.exceptions[0]
-            await self._outputs.put(None)
+            self._outputs.shutdown()
             return failure
 
         task = asyncio.create_task(supervise(), name="volume-transfer")
         try:
-            while (output := await self._outputs.get()) is not None:
-                yield output
+            with suppress(asyncio.QueueShutDown):
+                while True:
+                    yield await self._outputs.get()
             if failure := await task:
                 raise failure
         finally:
@@ -105,7 +106,7 @@ class TransferStreams:
 
     def say(self, text: str) -> None:
         """Queues a line of progress text for the transfer's client, or drops it if the client's queue is full."""
-        if not self._outputs.full():
+        with suppress(asyncio.QueueFull, asyncio.QueueShutDown):
             self._outputs.put_nowait(RelayOutput(progress=Progress(text=text)))
 
     @asynccontextmanager

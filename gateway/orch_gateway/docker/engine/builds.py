@@ -7,7 +7,7 @@ import asyncio
 import json
 from collections import deque
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final, override
 
 from aiohttp import web
@@ -110,23 +110,21 @@ class _RequestSource(BuildSource):
 
 async def _events(request: ApiRequest, build: Build) -> AsyncGenerator[BuildEvent | BuildResult]:
     """Runs a build on this node, and yields its events and then its result. Closing stops the build."""
-    events: asyncio.Queue[BuildEvent | None] = asyncio.Queue(1)
+    events: asyncio.Queue[BuildEvent] = asyncio.Queue(1)
 
     async def run() -> BuildResult:
         backend = request.backend
         try:
             source, node_id = _RequestSource(request), await backend.node_id()
-            result = await backend.client.images.build(build, source=source, node=node_id, on_event=events.put)
-        except Exception:
-            await events.put(None)
-            raise
-        await events.put(None)
-        return result
+            return await backend.client.images.build(build, source=source, node=node_id, on_event=events.put)
+        finally:
+            events.shutdown()
 
     building = asyncio.create_task(run())
     try:
-        while event := await events.get():
-            yield event
+        with suppress(asyncio.QueueShutDown):
+            while True:
+                yield await events.get()
         yield await building
     finally:
         building.cancel()

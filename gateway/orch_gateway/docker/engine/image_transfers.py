@@ -184,17 +184,18 @@ async def _progress(
 
     `tag` is the tag that is being pushed, which the last message of a push names.
     """
-    reports: asyncio.Queue[TransferProgress | None] = asyncio.Queue()
+    reports: asyncio.Queue[TransferProgress] = asyncio.Queue()
 
     def report(progress: TransferProgress) -> None:
         if progress.counts is None or reports.qsize() < _PENDING_REPORTS:
             reports.put_nowait(progress)
 
     running = asyncio.create_task(transfer(on_progress=report))
-    running.add_done_callback(lambda _: reports.put_nowait(None))
+    running.add_done_callback(lambda _: reports.shutdown())
     try:
-        while progress := await reports.get():
-            yield _progress_message(progress)
+        with suppress(asyncio.QueueShutDown):
+            while True:
+                yield _progress_message(await reports.get())
         if pushed := running.result():
             yield {"progressDetail": {}, "aux": {"Tag": tag, "Digest": pushed.digest, "Size": pushed.size_bytes}}
     finally:
