@@ -15,6 +15,7 @@ from pathlib import Path
 import uvloop
 
 from orch_proto import defaults
+lazy from orch_rpc import channels  # it reads the defaults when it is imported
 
 #: Multiplies the timeouts and the heartbeat period, for runs on a busy machine.
 PATIENCE = int(os.environ.get("PATIENCE", "1"))
@@ -39,7 +40,6 @@ def _adjust_defaults() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     for name in _TIMEOUTS:
         setattr(defaults, name, getattr(defaults, name) * PATIENCE)
-    from orch_rpc import channels  # noqa: PLC0415 -- it reads the defaults when it is imported
 
     ping_timeout = (("grpc.http2.ping_timeout_ms", 60_000 * PATIENCE),) if PATIENCE > 1 else ()
     channels.COMMON_OPTIONS += ping_timeout

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from msgspec.structs import replace
+lazy import dnslib  # slow to import
 
 from orch_network import limits
 from orch_network.protocol import NamedPort, Network, Task, TaskAddress
@@ -171,8 +172,6 @@ class UpstreamServer:
         self._thread.start()
 
     def _run(self) -> None:
-        import dnslib  # noqa: PLC0415 -- slow to import
-
         while True:
             data, client = self.udp.recvfrom(2048)
             if data == b"stop":

@@ -9,6 +9,8 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from typing import NamedTuple
 
+lazy import dockerfile  # only needed in the child process
+
 _CALLS_PER_PROCESS = 1000
 
 
@@ -23,8 +25,6 @@ class Command(NamedTuple):
 
 
 def _parse(text: str) -> list[Command]:
-    import dockerfile  # noqa: PLC0415 -- only needed in the child process
-
     return [
         Command(str(item.cmd), int(item.start_line), bool(item.json), tuple(item.flags), tuple(item.value))
         for item in dockerfile.parse_string(text)

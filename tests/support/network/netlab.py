@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+lazy import dnslib  # slow to import
 
 from orch_network.addresses import IPV4, format_address, mac_of, parse_address
 from orch_network.kernel.conntrack import tracked_addresses
@@ -128,8 +129,6 @@ def udp_socket(path: str, timeout_s: float = _LIMIT_S, family: int = socket.AF_I
 
 def resolve(path: str, name: str, kind: int = 1, *, tcp: bool = False) -> Any:
     """Queries 127.0.0.11 from a namespace and returns the response, parsed by dnslib."""
-    import dnslib  # noqa: PLC0415 -- slow to import
-
     question = dnslib.DNSRecord(q=dnslib.DNSQuestion(name, kind))
     client = in_network_namespace(path, socket.socket, socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM)
     with client:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+lazy import dnslib  # slow to import
 
 from orch_model.templates.placeholders import container_id
 from orch_network.errors import ConnectionLost
@@ -74,8 +75,6 @@ def inside(three: Playground, number: int, task: objects_pb2.Task, *command: str
 
 def resolve(three: Playground, number: int, task: objects_pb2.Task, name: str) -> set[str]:
     """Resolves a name from inside a task."""
-    import dnslib  # noqa: PLC0415 -- slow to import
-
     (path,) = three.node_layout(number).run_dir.glob(f"**/netns/task-{task.id}")
     query = dnslib.DNSRecord.question(name).pack()
     script = (
