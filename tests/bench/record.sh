@@ -25,6 +25,7 @@ declare -A benchmarks=(
   [idle]='idle.py --seconds 30 --settle 45'
   [health-checks]='health_checks.py'
   [commands]='command_start.py'
+  [command-versions]='command_versions.py'
   [container-start]='container_start.py --rounds 40'
   [container-series]='container_series.py'
   [build]='build.py --only image --rounds 5'
