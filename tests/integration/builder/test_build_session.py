@@ -316,6 +316,17 @@ def test_a_client_without_credentials_is_not_asked() -> None:
     assert (client.secret("s"), client.has_agent("a"), client.login("r")) == (None, False, None)
 
 
+def test_no_question_waits_for_a_client_that_has_gone() -> None:
+    """The answer that came before the disconnection is still used, and each later question fails at once."""
+    client = ClientCredentials(read_request({"version": protocol.VERSION, "has_credentials": True}), lambda *_: None)
+    client.received(b"true")
+    client.close()
+    assert client.has_agent("first")
+    for name in ("second", "third"):
+        with pytest.raises(SessionBroken, match="disconnected"):
+            client.has_agent(name)
+
+
 def test_a_request_of_another_version_is_refused() -> None:
     """The node cannot know what such a client expects."""
     with pytest.raises(BuildError, match="different version"):
