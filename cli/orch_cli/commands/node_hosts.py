@@ -13,21 +13,16 @@ from orch_cli.hosts.addition import Addition
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
 from orch_cli.hosts.facts import SYSTEM_HOST, HostFacts, read_facts
 from orch_cli.hosts.firewall import offer_on_manager
+from orch_cli.hosts.manager_state import check_manager_state
 from orch_cli.hosts.packages import Packages, add_release_option, find_packages
 from orch_cli.hosts.shell import RootShell, root_shell, ssh_command
-from orch_cli.hosts.steps import (
-    check_schema_migration,
-    check_settings,
-    refuse,
-    report,
-    settled_view,
-    succeeds,
-    wait_until_ready,
-)
+from orch_cli.hosts.steps import check_settings, refuse, report, settled_view, succeeds, wait_until_ready
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
+from orch_cli.output.escaping import escape_line
 from orch_cli.questions import add_yes_option
 from orch_model.nodes import node_role
+from orch_model.old_keys import NEW_NAMES
 from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
 
@@ -109,8 +104,6 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
         packages = logins.enter_context(find_packages(arguments.release))
         upgrade = _Upgrade(cluster, packages, logins, own_id, skip_down=arguments.skip_down, force=arguments.force)
         plan = await upgrade.pending()
-        if any(map(is_manager, plan)):
-            await check_schema_migration(cluster)
         destinations = {own_id: ""}  # An empty destination means this host, which needs no ssh.
         for name, destination in parse_pairs(arguments.ssh, "destination").items():
             ssh_command(destination)  # Validate every ssh destination before logging in to any host.
@@ -151,6 +144,8 @@ class _Upgrade:
         self._hosts: dict[str, tuple[RootShell, HostFacts]] = {}
         #: The IDs of the nodes that --skip-down leaves out, although the cluster does not count them as down yet.
         self._skipped: set[str] = set()
+        #: The old keys and labels that the managers' states have, by stack.
+        self._old_keys: dict[str, list[str]] = {}
 
     async def pending(self) -> list[Node]:
         """Returns the nodes that do not run this version of orch yet, in the order in which to upgrade them.
@@ -180,6 +175,10 @@ class _Upgrade:
             self._skipped = {node.id for node in failed if decisions.unhealthy_reason(node, info)}
         if any(node.id not in self._skipped for node in failed):
             raise CliError("no node was upgraded")
+        if self._old_keys:
+            print("These stacks and services keep working, but rename their old keys before you deploy them again:")
+        for name, keys in self._old_keys.items():
+            print(escape_line(f"  {name}: " + ", ".join(map(_with_new_name, keys))))
 
     async def _check(self, node: Node, destination: str) -> None:
         """Opens a root shell on a node, and checks that the host is that node and can be upgraded.
@@ -194,6 +193,8 @@ class _Upgrade:
             raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh, or reinstall it")
         refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
         await check_settings(shell)
+        if is_manager(node):
+            self._old_keys |= await check_manager_state(shell, await self._cluster.cluster.unlock_key())
         await self._packages.prepare(facts)
         self._hosts[node.id] = shell, facts
         warn(*(f"{name}: {finding}" for finding in facts.findings))
@@ -216,6 +217,11 @@ class _Upgrade:
             if node.id in self._hosts:
                 return node
         return None
+
+
+def _with_new_name(old: str) -> str:
+    key = old.removeprefix("orch.")  # A label is named after its key.
+    return f"{old} is now {old.replace(key, NEW_NAMES[key])}"
 
 
 async def _own_node_id() -> str:

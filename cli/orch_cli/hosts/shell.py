@@ -7,6 +7,7 @@ command line.
 import asyncio
 import base64
 import getpass
+import io
 import os
 import secrets
 import shlex
@@ -183,9 +184,7 @@ class RootShell:
         if status == "waiting":
             note(f"{self.name}: waiting for an earlier installation there to finish")
             status = await self._exchange("", what)
-        if status != "0":
-            advice = "fix that, then repeat the command" if status else "the connection was lost; repeat the command"
-            raise CliError(what, self._last_output(), advice)
+        self._check_status(status, what)
         return list(self._lines)
 
     async def upload(self, file: Path, directory: str) -> None:
@@ -198,6 +197,34 @@ class RootShell:
         with file.open("rb") as stream:
             while chunk := stream.read(_UPLOAD_BYTES):
                 await self.run(piped(base64.b64encode(chunk).decode(), append), f"store {file.name}")
+
+    async def download(self, script: str, action: str, limit_bytes: int) -> bytes:
+        """Runs a script like `run`, and returns its standard output, which may be binary and large.
+
+        Raises:
+            CliError: the script or the connection failed, or the output exceeds `limit_bytes`.
+        """
+        what = f"cannot {action} on {self.name}"
+        # Descriptor 4 bypasses the variable in which the host would otherwise collect all the output.
+        pipeline = f"({script}) | base64 -w 32768 | sed 's/^/{self._mark} data /' >&4"
+        text = _RUN.format(script=f"bash -o pipefail -c {shlex.quote(pipeline)}", mark=self._mark)
+        answer = await self._exchange(f"{{\n{text}}} 4>&1\n", what)
+        output = io.BytesIO()
+        while answer.startswith(("waiting", "data ")):
+            try:
+                output.write(base64.b64decode(answer.partition(" ")[2]))
+            except ValueError as error:
+                raise CliError(what, f"its answer is not valid: {error}") from error
+            if output.tell() > limit_bytes:
+                raise CliError(what, f"it sent more than {limit_bytes} bytes")
+            answer = await self._exchange("", what)
+        self._check_status(answer, what)
+        return output.getvalue()
+
+    def _check_status(self, status: str, what: str) -> None:
+        if status != "0":
+            advice = "fix that, then repeat the command" if status else "the connection was lost; repeat the command"
+            raise CliError(what, self._last_output(), advice)
 
     async def _exchange(self, text: str, what: str, *, is_login: bool = False) -> str:
         """Sends text to the host's shell, and reads its output up to the next line with the marker.

@@ -1,9 +1,7 @@
 """The steps that ``orch node add`` and ``orch node upgrade`` share, such as refusing a host and waiting for it."""
 
 import asyncio
-import io
 import time
-from asyncio.subprocess import PIPE
 from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +16,6 @@ from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import MEMBERSHIP_STATE_ERROR, NodeInfoResponse
 from orch_proto.objects_pb2 import Node
 from orch_support.errors import ExplainedError
-from orch_support.interpreter import PYTHON_MODULE
 
 _READY_TIMEOUT_S: Final = 300
 _SETTLE_TIMEOUT_S: Final = 60
@@ -112,23 +109,6 @@ async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoRes
 async def check_settings(shell: RootShell) -> None:
     """Raises `CliError` if a host relies on a flag or a path that this version no longer has."""
     await shell.run(_CHECK_SETTINGS.read_text(), "upgrade orch")
-
-
-async def check_schema_migration(cluster: orch.Client) -> None:
-    """Tests this version's schema migration on an in-memory backup, without changing the cluster.
-
-    Raises:
-        CliError: the schema migration fails, as it would on the leader.
-    """
-    backup = io.BytesIO()
-    await cluster.cluster.backup(backup)
-    command = (*PYTHON_MODULE, "orch_manager.upgrade.dry_run")
-    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stderr=PIPE)
-    _, errors = await process.communicate(backup.getvalue())
-    if process.returncode:
-        reason = errors.decode(errors="replace").strip().rpartition("\n")[2] or f"exit status {process.returncode}"
-        why = f"a dry run of the schema migration has failed: {reason}"
-        raise CliError("cannot upgrade the cluster", why, "nothing was changed; please report this as a bug")
 
 
 async def _unreadiness(cluster: orch.Client, node_id: str, version: str) -> str:

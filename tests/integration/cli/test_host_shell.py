@@ -34,6 +34,23 @@ def test_only_a_scripts_own_output_is_returned() -> None:
     asyncio.run(scenario())
 
 
+def test_a_download_arrives_unchanged(tmp_path: Path) -> None:
+    """A script that fails halfway gives its error instead of the first half, and a host cannot send without end."""
+    data = os.urandom(1 << 20)
+    (tmp_path / "data").write_bytes(data)
+
+    async def scenario() -> None:
+        async with root_shell("host") as shell:
+            assert await shell.download(f"cat {tmp_path}/data; echo noise >&2", "read", len(data)) == data
+            with pytest.raises(CliError, match="cannot read on host: broken;"):
+                await shell.download(f"cat {tmp_path}/data; echo broken >&2; exit 1", "read", len(data))
+            assert await shell.run("echo next", "echo") == ["next"]
+            with pytest.raises(CliError, match="more than 1000 bytes"):
+                await shell.download(f"cat {tmp_path}/data", "read", 1000)
+
+    asyncio.run(scenario())
+
+
 def test_a_script_waits_for_the_one_before_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import subprocess
 import sys
 import uuid
 from collections.abc import AsyncIterator, Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_cli.hosts.manager_state import ARCHIVE_SCRIPT
 from orch_manager.upgrade.versions import SCHEMA_VERSION
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER
@@ -79,6 +81,14 @@ async def check_working(cluster: ManagerCluster, *, is_schema_migrated: bool) ->
     assert (leader.python == sys.executable) is is_schema_migrated
 
 
+def check_dry_run(node: ManagerNode) -> None:
+    """A running old manager's state can be copied with its own Python, and this version migrates the copy."""
+    archive = subprocess.check_output([node.python, "-I", "-c", ARCHIVE_SCRIPT], cwd=node.directory / "state")
+    assert (
+        subprocess.check_output([sys.executable, "-m", "orch_manager.upgrade.dry_run"], input=b"\n" + archive) == b"{}"
+    )
+
+
 @pytest.mark.parametrize("count", [1, 2, pytest.param(5, marks=pytest.mark.long)])
 def test_an_old_manager_leads_until_the_last_is_upgraded(
     tmp_path: Path, python: str, datastore: DatastoreSpec | None, count: int
@@ -87,6 +97,7 @@ def test_an_old_manager_leads_until_the_last_is_upgraded(
 
     async def scenario() -> None:
         async with old_cluster(tmp_path, python, count, datastore) as cluster:
+            await asyncio.to_thread(check_dry_run, cluster.nodes[-1])
             for upgraded in range(1, count + 1):
                 await upgrade(await cluster.leader())
                 await check_working(cluster, is_schema_migrated=upgraded == count)

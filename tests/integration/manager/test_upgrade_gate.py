@@ -20,6 +20,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade import gate, schema_migration, takeover
 from orch_manager.upgrade.versions import SCHEMA_VERSION
+from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_model.status.problems import NO_LEADER
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Config
@@ -120,7 +121,7 @@ def test_a_failed_schema_migration_changes_nothing_and_is_retried(
 
 def test_an_old_host_joins_only_as_a_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is refused even if it has a manager's certificate."""
-    monkeypatch.setattr(certificate_renewal, "VERSION", "0.2.0")
+    monkeypatch.setattr(certificate_renewal, "VERSION", PREVIOUS_RELEASE)
 
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
@@ -132,7 +133,8 @@ def test_an_old_host_joins_only_as_a_worker(tmp_path: Path, monkeypatch: pytest.
             await certificate_renewal.join(leader.address, token, hostname="worker")
             async with manager_channel(leader.address, cluster.trust.identity) as channel:
                 with raises_with(orch.FailedPrecondition, "upgrade it first"), rpc_errors():
-                    await RaftStub(channel).Join(RaftJoinRequest(node_id=leader.node_id, raft_id=1, version="0.2.0"))
+                    request = RaftJoinRequest(node_id=leader.node_id, raft_id=1, version=PREVIOUS_RELEASE)
+                    await RaftStub(channel).Join(request)
 
     asyncio.run(scenario())
 
