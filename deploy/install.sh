@@ -15,7 +15,7 @@ while IFS== read -r name value; do
 done < <(grep -hisoP '^(export )?\K(https?|no)_proxy=\S*' /etc/environment)
 
 # Refuse an unfit host before the build, unless it is a node already.
-if [ ! -e /opt/orch/share ] && command -v python3 >/dev/null; then python3 -I common/orch_model/host_check.py; fi
+if [ ! -e /opt/orch/share ] && [ ! -e /var/lib/orch ] && command -v python3 >/dev/null; then python3 -I common/orch_model/host_check.py; fi
 # Through bash, because this tree may be in a /tmp that forbids programs.
 bash deploy/prepare-host.sh --build-tools
 release=$(mktemp -d /var/tmp/orch-release.XXXXXX)

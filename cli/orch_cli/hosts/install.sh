@@ -20,8 +20,8 @@ check_host() {
     amd64 | arm64) ;;
     *) fail "a node needs a 64-bit system on amd64 or arm64, but this one is $architecture" ;;
   esac
-  # An existing node must stay able to upgrade.
-  [ ! -e /opt/orch/share ] || return 0
+  # An existing node must stay able to upgrade, also offline, when only its data is left.
+  if [ -e /opt/orch/share ] || [ -e /var/lib/orch ]; then return; fi
   system=$(. /etc/os-release && echo "$ID ${VERSION_ID:-}")
   for oldest in 'debian 12' 'ubuntu 24.04'; do
     if [ "${system% *}" = "${oldest% *}" ] && [ -n "${system#* }" ] && is_older "${system#* }" "${oldest#* }"; then

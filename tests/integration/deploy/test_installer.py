@@ -50,7 +50,7 @@ def host(tmp_path: Path) -> Path:
 
 def install(host: Path, *arguments: str, script: str = SCRIPT, **environment: str) -> subprocess.CompletedProcess[str]:
     """Pipes the script into a shell, as the documented line does."""
-    script = script.replace("/etc/", f"{host}/etc/").replace("/opt/", f"{host}/opt/")
+    script = script.replace("/etc/", f"{host}/etc/").replace("/var/lib/", f"{host}/var/lib/")
     environment["PATH"] = f"{host}/bin:/usr/bin:/bin"
     command = ["sh", "-s", "--", *(arguments or [f"{host}/release"])]
     return subprocess.run(command, input=script, env=environment, capture_output=True, text=True, check=False)
@@ -114,7 +114,7 @@ def test_it_refuses_the_same_distributions_as_the_host_check(host: Path, system:
     write(host / "etc/os-release", text)
     is_too_old = any(each.subject == "distribution" for each in host_check.check_system({"/etc/os-release": text}))
     assert ("is not supported" in install(host).stderr) == is_too_old
-    (host / "opt/orch/share").mkdir(parents=True)
+    (host / "var/lib/orch").mkdir(parents=True)
     assert install(host).returncode == 0
 
 
