@@ -19,7 +19,8 @@ in_other_parts=(
 )
 # The datastore matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
 datastore_dependent=(
-  "$cluster"/managers/test_{client_failover,consensus,disaster_recovery,power_loss,prune_failover,upgrade,without_managers}.py
+  "$cluster"/managers/test_{client_failover,consensus,disaster_recovery,power_loss,prune_failover,without_managers}.py
+  "$cluster"/managers/test_{offline_upgrade,upgrade,upgrade_contents,upgrade_obstacles}.py
   "$cluster"/nodes/test_{address_change,kills,node_failure}.py
   "$cluster"/{services/test_shutdown,services/test_stack,monitoring/test_status,access/test_users}.py
 )

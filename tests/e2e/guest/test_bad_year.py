@@ -57,7 +57,7 @@ def test_a_cluster_of_the_last_release_gets_through_a_bad_year(tmp_path: Path, b
 
 def install_last_release(host: Host) -> None:
     host.check_out(OLD_COMMIT)
-    host.run("orch/deploy/install.sh --no-start", timeout_s=1800)
+    host.run("orch/deploy/install.sh && systemctl disable --now orchd", timeout_s=1800)
 
 
 class Year:

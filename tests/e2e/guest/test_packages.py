@@ -9,7 +9,7 @@ import pytest
 from orch_agent.host.processes import NETWORK_MODULE
 from orch_proto.version import VERSION
 from support.cluster import load
-from support.cluster.old_release import NEXT_VERSION, OLD_COMMIT, OLD_VERSION
+from support.cluster.old_release import NEXT_VERSION, OLD_COMMIT, OLD_VERSION, OLDER_COMMITS
 from support.cluster.playground_driver import wait_for
 from support.guest.hosts import Host, booted
 from support.guest.installed_site import (
@@ -20,6 +20,7 @@ from support.guest.installed_site import (
     assert_only_data_is_left,
     assert_runs_without_root,
     build_box,
+    wait_for_nodes,
     wait_for_site,
 )
 from support.guest.loaded_site import PORT, deploy
@@ -203,13 +204,13 @@ def test_failures_and_removal_keep_what_is_there(tmp_path: Path, busybox: str) -
         assert_only_data_is_left(host)
 
 
-def test_a_checkout_takes_over_from_0_2_0(tmp_path: Path, busybox: str) -> None:
-    """Containers keep running and answer every request, and settings that name the old path keep working."""
+def test_a_checkout_upgrades_the_previous_release(tmp_path: Path, busybox: str) -> None:
+    """An old setting stops the upgrade until it is corrected. Containers keep running and answer every request."""
     with booted(1, tmp_path) as (host,):
         step(f"install {OLD_VERSION}")
         host.check_out(OLD_COMMIT)
         host.run(f"mkdir {Path(SETTINGS).parent}")
-        host.write(SETTINGS, "[Service]\nExecStart=\nExecStart=/opt/orch/venv/bin/orchd --log-level debug\n")
+        host.write(SETTINGS, "[Service]\nExecStart=\nExecStart=/opt/orch/current/bin/orchd --metrics-address=\n")
         host.run("orch/deploy/install.sh && orch cluster init", timeout_s=1800)
         deploy(host, Path(busybox))
         before = host.run("pgrep -x talker")
@@ -219,6 +220,12 @@ def test_a_checkout_takes_over_from_0_2_0(tmp_path: Path, busybox: str) -> None:
         host.run("chmod -R o-rwx orch")
         assert "orch node upgrade" in host.run("umask 027 && orch/deploy/install.sh", timeout_s=1800)
         assert OLD_VERSION in host.run("orch node ls")
+
+        step("correct the old flag")
+        for command in ("orch node upgrade", "orch-activate"):
+            assert "write --metrics-addr," in host.run(f"! {command} 2>&1")
+        host.run(f"sed -i s/-address/-addr/ {SETTINGS} && systemctl daemon-reload && systemctl restart orchd")
+        wait_for_nodes(host, "Ready")
 
         step("upgrade")
         requests = load.Load(1, [f"new:{host.address}:{PORT}"], str(host.namespace))
@@ -230,12 +237,36 @@ def test_a_checkout_takes_over_from_0_2_0(tmp_path: Path, busybox: str) -> None:
         assert tally.answered
         assert not tally.failures, tally
         assert host.run("pgrep -x talker") == before
-        assert versions_in_use(host) == {"keeper": "", "supervisor": VERSION, "orchd": VERSION, "network": VERSION}
+        assert versions_in_use(host) == {"keeper": OLD_VERSION} | dict.fromkeys(("supervisor", "orchd", "network"), VERSION)
         assert_runs_without_root(host)
 
-        step("reboot without the host's Python")
-        host.run("apt-get purge -qq -y --autoremove 'python3*'")
-        host.reboot()
-        host.run("until pgrep -x talker; do sleep 1; done && pgrep -f 'orchd [-]-log-level debug'", timeout_s=LIMIT_S)
-        host.run(f"rm -r {Path(SETTINGS).parent} && {REMOVE}")
-        assert_only_data_is_left(host)
+
+@pytest.mark.parametrize("version", OLDER_COMMITS)
+def test_the_offline_upgrade_of_the_guide(tmp_path: Path, busybox: str, version: str) -> None:
+    """A host with the old installer, old settings and its own state directory keeps its volume and its audit log."""
+    with booted(1, tmp_path) as (host,):
+        step(f"install {version}")
+        host.check_out(OLDER_COMMITS[version])
+        host.run(f"mkdir {Path(SETTINGS).parent}")
+        command = "/opt/orch/venv/bin/orchd --state-dir /srv/orch --metrics-address="
+        host.write(SETTINGS, f"[Service]\nExecStart=\nExecStart={command}\n")
+        host.run("orch/deploy/install.sh && orch cluster init", timeout_s=1800)
+        build_box(host, Path(busybox))
+        host.write("stack.yml", STACK)
+        host.run("orch deploy --stack site stack.yml && orch cluster backup before.backup")
+        assert "offline upgrade" in host.run(f"! ({install_command()}) 2>&1")
+
+        step("upgrade")
+        host.run("/opt/orch/uninstall.sh --force")
+        assert "sudo orch-activate" in host.install()
+        assert "move that directory" in host.run("! orch-activate 2>&1")
+        host.run("mv /var/lib/orch/orchd.service.d /etc/systemd/system/")
+        refusal = host.run("! orch-activate 2>&1")
+        assert "write --metrics-addr," in refusal
+        assert "write /opt/orch/current," in refusal
+        host.run(f"sed -i 's/-address/-addr/; s/venv/current/' {SETTINGS} && orch-activate")
+        read = "orch exec site_web cat /data/last"
+        wait_for(lambda: host.run(read, check=False) == "stopped\n", "the stack returns with its volume", LIMIT_S)
+        assert "Deploy" in host.run("orch events --audit --no-follow --since 2h")
+        assert versions_in_use(host) == dict.fromkeys(("keeper", "supervisor", "orchd", "network"), VERSION)
+        host.run("systemctl is-enabled orchd")

@@ -1,4 +1,4 @@
-"""Hosts with the previous release from Git's history, which `orch node upgrade` can upgrade to this tree.
+"""Hosts with an earlier release from Git's history, which can be upgraded to this tree.
 
 Each node has its own installation. Scripts stand in for ssh and for the package; tests/e2e/guest/ runs the real
 ones.
@@ -13,17 +13,20 @@ import tempfile
 import venv
 import weakref
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from orch_cli.hosts import facts
-from orch_playground.etcd import share_client_certificate
 from support.cluster import playground_driver
 from support.cluster.playground_driver import ORCH, Playground, Result
 from support.paths import ROOT
 
 OLD_VERSION, OLD_COMMIT = "0.3.0", "3a13e412b"
+#: The releases before it, which need the offline upgrade.
+OLDER_COMMITS = {"0.1.0": "bb1a330b", "0.2.0": "f3c85391"}
 #: For tests that upgrade this tree to itself.
 NEXT_VERSION = "999.0.0"
 _FOLDERS = ("agent", "cli", "client", "common", "gateway", "manager", "proto")
@@ -50,6 +53,7 @@ with subprocess.Popen(["sh"], stdin=subprocess.PIPE, text=True, bufsize=1) as sh
 _INSTALL = """\
 #!/bin/sh -e
 [ "$FAIL_ON" != {name} ] || {{ echo no space left; exit 1; }}
+eval "$BEFORE_INSTALL"
 echo '{paths}' > {paths_file}
 {orch} playground kill --name {playground} {name} --part orchd --signal TERM
 while grep -qs '{home}/bin/[o]rchd' /proc/[0-9]*/cmdline; do sleep 0.1; done
@@ -61,16 +65,16 @@ while grep -qs '{home}/bin/[o]rchd' /proc/[0-9]*/cmdline; do sleep 0.1; done
 class OldHosts:
     """The installations of a playground's nodes. `orch` is the old command, and starts each node from its own.
 
-    Keyword arguments replace values of `orch_proto.defaults` in both versions.
+    `commit` is the old release. Other keyword arguments replace values of `orch_proto.defaults` in both versions.
     """
 
-    def __init__(self, playground: Playground, **defaults: int) -> None:
+    def __init__(self, playground: Playground, commit: str = OLD_COMMIT, /, **defaults: int) -> None:
         self._playground = playground
-        # The accounts of the upgraded manager and gateway must be able to read this, so it cannot be in `tmp_path`.
+        # The accounts of the manager and gateway must be able to read this, so it cannot be in `tmp_path`.
         self._directory = Path(tempfile.mkdtemp(prefix="orch-hosts-", dir="/tmp"))
         self._directory.chmod(0o755)
         weakref.finalize(self, shutil.rmtree, self._directory)
-        tree = _unpack_release(playground.folder / "release")
+        tree = _unpack_release(self._directory / "release", commit)
         laptop = self._directory / "laptop"
         _install(laptop, tree, defaults)
         self.orch = laptop / "bin/orch"
@@ -89,26 +93,42 @@ class OldHosts:
             _script(home / "install", installer)
             _script(home / "orch", f'#!/bin/sh\nexec {home}/bin/orch --host unix://{node.manager_socket} "$@"')
 
+    def old_command(self) -> AbstractContextManager[object]:
+        """Makes the playground use the old `orch` command within a block."""
+        return patch.object(playground_driver, "ORCH", self.orch)
+
+    def replace(self, hostname: str) -> None:
+        """Replaces the installation of a stopped node with this tree, and corrects the old flags of its daemon."""
+        home = self._directory / hostname
+        next(home.glob("lib/*/site-packages/orch.pth")).write_text(_import_paths(ROOT))
+        correction = 'import sys; sys.argv = [word.replace("-address", "-addr") for word in sys.argv]'
+        _script(home / "bin/orchd", f"#!{home}/bin/python\n{correction}\n{ORCH.with_name('orchd').read_text()}")
+
     def install(self, hostname: str) -> None:
         """Upgrades one node with its installer alone, as an administrator without ssh does."""
         subprocess.run([self._directory / hostname / "install"], check=True, capture_output=True, timeout=150)
 
-    def upgrade(self, *options: str, interrupt: bool = False, fail_on: str = "", through: int = 1) -> Result:
+    def upgrade(
+        self, *options: str, interrupt: bool = False, fail_on: str = "", before_install: str = "", through: int = 1
+    ) -> Result:
         """Runs `orch node upgrade`.
 
         Args:
             options: more options of the command.
             interrupt: kills the command while the daemon of its first node is stopped.
             fail_on: the node whose installer fails.
+            before_install: a shell command that runs on each node after all the checks.
             through: the manager to which the command connects.
         """
-        if self._playground.layout.etcd_certificates.exists():  # docs/guides/upgrade.md asks for this step.
-            share_client_certificate(self._playground.layout)
         path = f"{self._directory}:{os.environ['PATH']}"
-        env = {"PATH": path, "INTERRUPT": "yes" if interrupt else "", "FAIL_ON": fail_on}
+        env = {
+            "PATH": path,
+            "INTERRUPT": "yes" if interrupt else "",
+            "FAIL_ON": fail_on,
+            "BEFORE_INSTALL": before_install,
+        }
         destinations = [f"--ssh={node.hostname}={node.hostname}" for node in self._playground.nodes]
-        if self.orch != playground_driver.ORCH:  # The old command does not have this option.
-            options = (*options, "--release=http://release.invalid")
+        options = (*options, "--release=http://release.invalid")
         return self._playground.orch(
             "node", "upgrade", *options, *destinations, env=env, ok=False, node=through, limit_s=150
         )
@@ -116,17 +136,17 @@ class OldHosts:
 
 def old_python(folder: Path) -> str:
     """Installs the old release in a folder, and returns an interpreter that imports it."""
-    _install(folder / "venv", _unpack_release(folder / "release"), {})
+    _install(folder / "venv", _unpack_release(folder / "release", OLD_COMMIT), {})
     return str(folder / "venv/bin/python")
 
 
-def _unpack_release(tree: Path) -> Path:
+def _unpack_release(tree: Path, commit: str) -> Path:
     # The checkout may belong to the user who ran sudo.
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
     try:
-        archive = subprocess.run([*git, "archive", OLD_COMMIT, *_FOLDERS], capture_output=True, check=True).stdout
+        archive = subprocess.run([*git, "archive", commit, *_FOLDERS], capture_output=True, check=True).stdout
     except (FileNotFoundError, subprocess.CalledProcessError) as error:
-        reason = f"orch {OLD_VERSION} comes from Git's history (git fetch --unshallow): {error}"
+        reason = f"the old release {commit} comes from Git's history (git fetch --unshallow): {error}"
         if os.environ.get("CI") == "true":
             pytest.fail(reason)
         pytest.skip(reason)

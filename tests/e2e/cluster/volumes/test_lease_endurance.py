@@ -9,13 +9,11 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
 from orch_network.datapath.fence import boot_time_ms
 from orch_proto import defaults
-from support.cluster import playground_driver
 from support.cluster.ledger import STACK, VOLUME, wait_for_lease, writing
 from support.cluster.old_release import OldHosts
 from support.cluster.playground_driver import Playground, unique_subnet, wait_for
@@ -107,7 +105,7 @@ def test_routine_trouble_causes_no_failover_and_silences_no_task(tmp_path: Path,
     hosts = OldHosts(playground, **SHORT_DEFAULTS)
     worker = playground.node_layout(WORKER)
     with ExitStack() as stack:
-        with patch.object(playground_driver, "ORCH", hosts.orch):
+        with hosts.old_command():
             stack.enter_context(running_playground(playground))
             build_test_image(playground, Path(busybox))
             playground.orch("volume", "create", "--node", worker.hostname, "--label", "orch.snapshots=btrfs", VOLUME)
