@@ -72,7 +72,7 @@ GUARANTEES = {
     ),
     "etcd works as the datastore": "A cluster also runs on etcd, and migrates between datastores.",
     "upgrades keep containers running": (
-        "Containers keep running through an upgrade from the previous feature release, whose state stays readable."
+        "Containers keep running through an upgrade from the previous feature release. Every release's state opens."
     ),
     "client addresses cannot be forged": (
         "Behind a balancer or a tunnel, tasks see the client's address, and nobody else can forge it."
