@@ -298,6 +298,7 @@ def test_old_keys_become_what_the_corrected_file_gives(tmp_path: Path) -> None:
     [
         ("a.test,allow=::1,allow=::2 b.test,public=/x", "a.test,allow_ips=::1,allow_ips=::2 b.test,public_paths=/x"),
         ('a.test,"login=auth.test/a b"', 'a.test,"forward_auth=auth.test/a b"'),
+        ('a.test,"allow"=::1', 'a.test,"allow_ips"=::1'),
         ('public/login=x,headers="Policy: a, allow=b",allow_ips=::1', None),
     ],
 )

@@ -64,12 +64,11 @@ def _rename_labels(labels: MutableMapping[str, str]) -> list[str]:
     for setting, names in _KEYS.items():
         label = f"orch.{setting}"
         for word in reversed(list(_WORD.finditer(labels.get(label, "")))):
-            quote = '"' if word[0].startswith('"') else ""
-            key, equals, value = word[0].removeprefix(quote).partition("=")
-            if equals and key in names:
+            key, equals, _ = word[0].partition("=")
+            if equals and (old := key.strip('"')) in names:
                 text = labels[label]
-                labels[label] = f"{text[: word.start()]}{quote}{names[key]}={value}{text[word.end() :]}"
-                renamed.append(key)
+                labels[label] = text[: word.start()] + text[word.start() :].replace(old, names[old], 1)
+                renamed.append(old)
     return renamed
 
 
