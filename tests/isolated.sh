@@ -11,7 +11,8 @@ checkout=$(realpath "$(dirname "$0")/..")
 
 # $0 is the checkout.
 isolate() {
-  mount -t tmpfs -o mode=755 run /run
+  # The checkout may be below /run, as a removable disk is.
+  (cd "$0" && mount -t tmpfs -o mode=755 run /run && { [ -d "$0" ] || mount --mkdir --no-canonicalize --rbind . "$0"; })
   mkdir /run/netns /run/lock
   # sysfs shows the links of the namespace that mounted it. The cgroup mounts wait in /run/netns while it is replaced.
   mount --move /sys/fs/cgroup /run/netns

@@ -4,6 +4,7 @@ import asyncio
 import os
 import pty
 import select
+import shlex
 import shutil
 import signal
 import subprocess
@@ -99,7 +100,7 @@ def server(trio: Playground, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     (folder / "tmp").mkdir()
     _script(folder / "client/ssh", f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh_config "$@"\n')
     stub = (ROOT / "deploy/docker-stub.sh").read_text()
-    _script(folder / "node/docker", stub.replace("/opt/orch/current/bin/python", sys.executable))
+    _script(folder / "node/docker", stub.replace("/opt/orch/current/bin/python", shlex.quote(sys.executable)))
     env = {"PATH": f"{folder}/client:{os.environ['PATH']}", "ORCH_CONFIG": str(folder), "TMPDIR": f"{folder}/tmp"}
     with subprocess.Popen(["unshare", "--mount", "sh", "-ec", SERVE.format(prefix=CACHE / "sshd")], cwd=folder) as sshd:
         try:

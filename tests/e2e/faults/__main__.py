@@ -13,11 +13,17 @@ from e2e.faults.injection import ETCD_KINDS, KINDS
 from e2e.faults.report import Report
 from e2e.faults.sabotage import sabotage
 from e2e.faults.scenario import Scenario
+from support.paths import ROOT
 
 # The nodes' disks are sparse files below /var/lib. A private tmpfs keeps them small and off the host's disk.
+# $0 is the checkout, which may be below a directory that is covered here.
 _SETUP = """
-mount -t tmpfs -o mode=755 run /run
-mount -t tmpfs -o mode=755,size=2g state /var/lib
+(
+  cd "$0"
+  mount -t tmpfs -o mode=755 run /run
+  mount -t tmpfs -o mode=755,size=2g state /var/lib
+  [ -d "$0" ] || mount --mkdir --no-canonicalize --rbind . "$0"
+)
 mount --make-rshared /
 ip link set lo up
 exec "$@"
@@ -30,7 +36,7 @@ def isolate() -> None:
         os.environ.update(FAULT_ISOLATED=str(os.getpid()), PATH=f"{os.environ['PATH']}:/usr/sbin:/sbin")
         command = [sys.executable, "-m", "e2e.faults", *sys.argv[1:]]
         os.execvp(
-            "unshare", ["unshare", "--net", "--mount", "--propagation=private", "sh", "-ec", _SETUP, "sh", *command]
+            "unshare", ["unshare", "--net", "--mount", "--propagation=private", "sh", "-ec", _SETUP, ROOT, *command]
         )
 
 

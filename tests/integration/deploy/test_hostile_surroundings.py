@@ -70,7 +70,7 @@ def test_a_forged_build_tool_has_no_effect(tmp_path: Path) -> None:
 def test_removal_ignores_another_users_imitation() -> None:
     """A user who restarts such a process could keep the removal from ending."""
     name = f"imitation-{os.getpid()}"
-    function = f"source <(sed -n '/^processes()/,/^}}/p' {ROOT}/deploy/package/prerm); processes ^{name} 0"
+    function = f"source <(sed -n '/^processes()/,/^}}/p' deploy/package/prerm); processes ^{name} 0"
     start = partial(subprocess.Popen, [name], executable="/bin/cat", stdin=subprocess.PIPE)
     with start(user=4711), start() as own:
-        assert subprocess.check_output(["bash", "-c", function], text=True).split() == [str(own.pid)]
+        assert subprocess.check_output(["bash", "-c", function], cwd=ROOT, text=True).split() == [str(own.pid)]

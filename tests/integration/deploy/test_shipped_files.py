@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -90,7 +91,7 @@ def test_scripts_reject_unknown_options(script: Path) -> None:
     """Each script rejects an unknown option by name before it changes anything."""
     command = [str(script)]
     if script.name == "docker-stub.sh":  # as if orch were installed on this host, and Docker were not
-        text = script.read_text().replace("/opt/orch/current/bin/python", sys.executable)
+        text = script.read_text().replace("/opt/orch/current/bin/python", shlex.quote(sys.executable))
         command = ["sh", "-c", f"PATH=\n{text}", "docker"]
     result = subprocess.run([*command, "--frobnicate"], capture_output=True, text=True, timeout=20, check=False)
     assert result.returncode != 0

@@ -16,6 +16,7 @@ from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.errors import StartFailed
 from orch_runtime.supervisor.launch import restrict_mknod
+from support.paths import ROOT
 from support.runtime.client import RuntimeClient
 from support.runtime.runtime_node import RuntimeNode, setting, wait_for
 
@@ -58,7 +59,7 @@ def test_host_files_are_out_of_reach(node: RuntimeNode, client: RuntimeClient) -
     # Mount targets are to the left of " - ". None may be under a host directory.
     targets = {line.split()[4] for line in output.splitlines() if " - " in line}
     assert "/" in targets
-    assert not [target for target in targets if target.startswith((str(node.directory), "/work", "/mnt"))]
+    assert not [target for target in targets if target.startswith((str(node.directory), str(ROOT), "/mnt"))]
 
 
 def test_capabilities_and_no_new_privileges(node: RuntimeNode, client: RuntimeClient) -> None:

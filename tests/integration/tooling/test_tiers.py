@@ -12,7 +12,7 @@ from support.paths import TESTS
 pytestmark = pytest.mark.slow
 
 FILES = {
-    "pytest.ini": f"[pytest]\ntestpaths = tests/unit\npythonpath = {TESTS}\naddopts = -p support.tiers\n",
+    "pytest.ini": f"[pytest]\ntestpaths = tests/unit\npythonpath = '{TESTS}'\naddopts = -p support.tiers\n",
     "tests/unit/test_unit.py": """
 from pytest import mark
 def test_fast(): pass

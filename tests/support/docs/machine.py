@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import os
 import select
+import shlex
 import shutil
 import signal
 import subprocess
@@ -23,6 +24,7 @@ from support.paths import ROOT
 OFFICIAL_IMAGES = CACHE / "official-images"
 COMMAND_TIMEOUT_S = 150
 EVENTUALLY_S = 60
+_FUNCTIONS = Path(__file__).with_name("functions.sh")
 _NUMBERS = itertools.count()
 
 
@@ -82,7 +84,7 @@ class Machine:
         ) as process:
             try:
                 shell = Shell(process, home, self.name)
-                shell.check(Step(0, f". {Path(__file__).with_name('functions.sh')}"), Path(__file__))
+                shell.check(Step(0, f". {shlex.quote(str(_FUNCTIONS))}"), Path(__file__))
                 yield shell
             finally:
                 os.killpg(process.pid, signal.SIGKILL)

@@ -5,6 +5,7 @@ configuration. The tests and orchd find the same wrappers on PATH.
 """
 
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -121,7 +122,7 @@ class Host:
             daemon.send(signal.SIGPWR)
         wait_for(lambda: not power.processes_of_part(self.node, power.DAEMON), "orchd to exit", _START_TIMEOUT_S)
         assert not kill_until_gone(lambda: with_directory_option(self.node.run_dir), _START_TIMEOUT_S)
-        self.shell(f"{_ON_HOST.with_name('uninstall-on-host.sh')} {self.node.state_dir} {sys.prefix}")
+        self.shell(shlex.join([str(_ON_HOST.with_name("uninstall-on-host.sh")), str(self.node.state_dir), sys.prefix]))
 
     def power_off(self) -> None:
         """Kills the host's daemons."""
@@ -156,7 +157,7 @@ def real_hosts(playground: Playground, *programs: str, packages: str = "firewall
     wrappers, directory = playground.folder / "bin", playground.folder / "hosts"
     wrappers.mkdir()
     for program in programs:
-        (wrappers / program).write_text(f'#!/bin/sh\nexec {_ON_HOST} {directory} {program} "$@"\n')
+        (wrappers / program).write_text(f'#!/bin/sh\nexec "{_ON_HOST}" {directory} {program} "$@"\n')
         (wrappers / program).chmod(0o755)
     # The commands that orch prints may start with sudo, which would reset PATH.
     (wrappers / "sudo").symlink_to(shutil.which("env") or "env")

@@ -6,6 +6,7 @@
 # The script finds the node's state and orch's Python in their usual places. It sees none of this machine's processes,
 # cgroups or users of orch, and the machine's programs and settings are read-only.
 set -eu
+cd "$(dirname "$0")/../../.."
 exec unshare --mount --propagation private --pid --fork --mount-proc sh -ec '
   umount --lazy /sys
   mount -t sysfs sysfs /sys
@@ -17,6 +18,8 @@ exec unshare --mount --propagation private --pid --fork --mount-proc sh -ec '
   ln -s "$2" /opt/orch/latest
   mount --bind "$1" /run/lib/orch
   mount --rbind /run/lib /var/lib
+  # The checkout may be below a directory that is now covered.
+  [ -d "$0" ] || mount --mkdir --no-canonicalize --rbind . "$0"
   for accounts in passwd group; do
     grep -v ^orch /etc/$accounts >/run/$accounts
     mount --bind /run/$accounts /etc/$accounts
@@ -25,4 +28,4 @@ exec unshare --mount --propagation private --pid --fork --mount-proc sh -ec '
     mount --rbind $protected $protected
     mount -o remount,bind,ro $protected
   done
-  exec bash "$0" remove' "$(dirname "$0")/../../../deploy/package/prerm" "$@"
+  exec bash deploy/package/prerm remove' "$PWD" "$@"

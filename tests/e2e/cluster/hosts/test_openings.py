@@ -101,7 +101,7 @@ def fake_ssh(playground: Playground, host: Host) -> None:
     """Puts an `ssh` on PATH that logs in to one host, on which orch seems to be installed."""
     orch = playground.folder / "installed/orch"
     orch.parent.mkdir()
-    orch.write_text(f'#!/bin/sh\nshift 2\nexec {ORCH} --host unix://{host.node.manager_socket} "$@"\n')
+    orch.write_text(f'#!/bin/sh\nshift 2\nexec "{ORCH}" --host unix://{host.node.manager_socket} "$@"\n')
     orch.chmod(0o755)
     login = f"PATH={orch.parent}:$PATH exec sh"
     ssh = playground.folder / "bin/ssh"

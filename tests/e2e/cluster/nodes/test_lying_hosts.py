@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from orch_proto.version import VERSION
-from support.cluster.playground_driver import Playground, unique_subnet, wait_for
+from support.cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from support.cluster.shared_playgrounds import running_playground
 
 pytestmark = pytest.mark.long
@@ -50,7 +51,7 @@ def pair(tmp_path: Path) -> Iterator[Playground]:
 
 def test_a_host_cannot_pose_as_another_node(pair: Playground, tmp_path: Path) -> None:
     """It would become that node's destination, and get the unlock key after a promotion."""
-    (tmp_path / "ssh").write_text(f"#!{sys.executable}{HOST}")
+    (tmp_path / "ssh").write_text(f'#!/usr/bin/env -S "{sys.executable}"{HOST}')
     (tmp_path / "ssh").chmod(0o755)
 
     def add(
@@ -79,7 +80,7 @@ def test_a_host_cannot_pose_as_another_node(pair: Playground, tmp_path: Path) ->
 
     # The real host is joined manually while the liar pretends to join.
     token = pair.orch("cluster", "token", "--quiet", "worker").stdout.strip()
-    orch = f"{Path(sys.executable).with_name('orch')} -H unix://{pair.node_layout(2).manager_socket}"
+    orch = f"{shlex.quote(str(ORCH))} -H unix://{pair.node_layout(2).manager_socket}"
     join = f"{orch} cluster join --token {token} {pair.node.address}:2377"
     warning = add("liar", before={"version": VERSION}, after={"node_id": "node-2"}, meanwhile=join, ok=True)
     assert "liar says that it is node-2" in warning

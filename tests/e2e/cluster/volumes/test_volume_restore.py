@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -73,7 +74,7 @@ def follow(cluster: Playground, output: str, purpose: str) -> None:
     commands = re.findall(f"{purpose}: +(.*)", output)
     assert len(commands) == 2, output
     for command in commands:
-        line = command.replace("orch ", f"{ORCH} --host unix://{cluster.node.manager_socket} ")
+        line = command.replace("orch ", f"{shlex.quote(str(ORCH))} --host unix://{cluster.node.manager_socket} ")
         subprocess.run(["bash", "-o", "pipefail", "-c", line], check=True, timeout=60)
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -168,7 +169,7 @@ def test_the_advice_for_an_unreadable_directory_works(trio: Playground, file: Pa
     run = partial(subprocess.run, env=environment(trio), capture_output=True, text=True, timeout=60)
     advice = re.search(r"sudo (tar .*)", run(command).stderr)
     assert advice
-    run(["sh", "-c", advice[1].replace("| orch", f"| {ORCH}")], check=True)
+    run(["sh", "-c", advice[1].replace("| orch", f"| {shlex.quote(str(ORCH))}")], check=True)
     run(command, check=True)
     assert rows(trio) == "local"
     assert "warning" not in run(command, check=True).stderr

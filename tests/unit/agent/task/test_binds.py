@@ -31,11 +31,11 @@ def test_a_team_mounts_only_its_directories(source: str) -> None:
         check_source(source, "shop", allowing("bind:/srv", blog=["bind:/mnt"]), read_only=True)
 
 
-def test_an_unknown_team_has_no_directory() -> None:
+def test_an_unknown_team_has_no_directory(tmp_path: Path) -> None:
     """A node may learn of a task before its team. The administrators need no rule."""
-    assert check_source("/srv", "", NodePolicy(), read_only=False).may_write
+    assert check_source(str(tmp_path), "", NodePolicy(), read_only=False).may_write
     with pytest.raises(BindRefused, match="for team shop"):
-        check_source("/srv", "shop", NodePolicy(), read_only=True)
+        check_source(str(tmp_path), "shop", NodePolicy(), read_only=True)
 
 
 @pytest.mark.parametrize("owner", ["", "shop"])
@@ -139,22 +139,22 @@ def test_read_only_rules_allow_no_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("owner", ["", "shop"])
-def test_the_state_directory_is_protected_inside_an_allowed_directory(owner: str) -> None:
+def test_the_state_directory_is_protected_inside_an_allowed_directory(tmp_path: Path, owner: str) -> None:
     """Only its binds directory is available."""
-    policy = allowing("bind:/srv", daemon_dirs=["/srv/orch"])
-    assert check_source("/srv", owner, policy, read_only=True).hidden == ("orch",)
-    assert check_source("/srv/orch/binds/a", owner, policy, read_only=False).may_write
-    for source, read_only in (("/srv", False), ("/srv/orch", True), ("/srv/orch/volumes", True)):
+    policy = allowing(f"bind:{tmp_path}", daemon_dirs=[f"{tmp_path}/orch"])
+    assert check_source(str(tmp_path), owner, policy, read_only=True).hidden == ("orch",)
+    assert check_source(f"{tmp_path}/orch/binds/a", owner, policy, read_only=False).may_write
+    for name, read_only in (("", False), ("orch", True), ("orch/volumes", True)):
         with pytest.raises(BindRefused, match="orch's own files"):
-            check_source(source, owner, policy, read_only=read_only)
+            check_source(str(tmp_path / name), owner, policy, read_only=read_only)
 
 
-def test_the_user_site_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_user_site_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A task cannot change the code that `pip install --user` installed."""
     monkeypatch.setattr("site.ENABLE_USER_SITE", True)
-    monkeypatch.setattr("site.USER_SITE", "/srv/home/.local/lib/site-packages")
+    monkeypatch.setattr("site.USER_SITE", f"{tmp_path}/home/.local/lib/site-packages")
     with pytest.raises(BindRefused, match="orch's own files"):
-        check_source("/srv/home", "shop", allowing("bind:/srv"), read_only=False)
+        check_source(f"{tmp_path}/home", "shop", allowing(f"bind:{tmp_path}"), read_only=False)
 
 
 def test_replaceable_device_paths_need_privileged() -> None:
@@ -175,6 +175,7 @@ def test_a_top_level_link_may_lead_an_administrator_to_a_home_directory(monkeypa
     """The links are simulated, because a test must not write to the root directory."""
     links = {"/data": "/home/ann", "/home/ann/planted": "/etc"}
     with monkeypatch.context() as patch:
+        patch.setattr("sys.prefix", "/opt/orch/current")  # The real one may be in that home directory.
         patch.setattr(os.path, "islink", lambda path: str(path) in links)
         patch.setattr(os.path, "realpath", lambda path: links.get(str(path), str(path)))
         patch.setattr(Path, "readlink", lambda path: Path(links[str(path)]))
