@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import random
 from collections.abc import Iterable
 from contextlib import suppress
@@ -40,6 +41,8 @@ STEPS = (
     TaskState.TASK_STATE_STARTING,
     TaskState.TASK_STATE_RUNNING,
 )
+#: How soon a running program notices that a test has changed `Behaviour.crash_each_s`.
+_BEHAVIOUR_POLL_S = 2.0
 
 
 @dataclass
@@ -86,6 +89,15 @@ class _Local:
             self.closed_ports = set(self.task.port_wait.ports) - self.listening_ports
 
 
+async def _has_changed(pod: PodLink, *, within_s: float | None) -> bool:
+    """Waits for a change of a task or its pod. Polling would take most of a simulation's CPU time."""
+    pod.changed.clear()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(within_s):
+            await pod.changed.wait()
+    return pod.changed.is_set()
+
+
 class SimulatedAgent:
     """One node's agent. Its tasks keep running while it is disconnected."""
 
@@ -113,6 +125,7 @@ class SimulatedAgent:
         self._local: dict[str, _Local] = {}
         self._pods = PodLinks()
         self._pending: dict[str, TaskStatus] = {}
+        #: Wakes the current session.
         self._news = asyncio.Event()
         self._replacements: dict[str, Replacement] = {}
         self._acknowledged: set[str] = set()
@@ -164,6 +177,7 @@ class SimulatedAgent:
                 raised.CopyFrom(local.task)
                 raised.desired_state = task_states.RUNNING
                 local.task = raised
+                self._drive(local)
 
     def _current_task(self, local: _Local) -> Task:
         task = Task()
@@ -235,6 +249,7 @@ class SimulatedAgent:
 
     async def _session(self, registry: SessionRegistry, session: AgentSession) -> None:
         complete = True
+        self._news = session.wake
         next_beat_s = registry.clock.monotonic_s()
         # Earlier reports may have been lost with the last session.
         for local in self._local.values():
@@ -255,11 +270,10 @@ class SimulatedAgent:
                 complete = False
                 registry.distributor.confirmed(session, parts[-1].results_in)
             registry.distributor.broadcaster.finished(session)
-            waiting = [asyncio.ensure_future(session.wake.wait()), asyncio.ensure_future(self._news.wait())]
-            await asyncio.wait(waiting, timeout=self.behaviour.poll_s, return_when=asyncio.FIRST_COMPLETED)
-            for item in waiting:
-                item.cancel()
-            self._news.clear()
+            if not self._pending:
+                timer = asyncio.get_running_loop().call_later(self.behaviour.poll_s, session.wake.set)
+                await session.wake.wait()
+                timer.cancel()
 
     async def _report(self, registry: SessionRegistry, session: AgentSession) -> None:
         updates = [TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in self._pending.items()]
@@ -346,23 +360,26 @@ class SimulatedAgent:
                 self._set_status(local, task_states.SHUTDOWN)
                 return
             if local.state == task_states.RUNNING:
-                if (
-                    self.behaviour.crash_each_s
-                    and self._rng.random() < self.behaviour.step_s / self.behaviour.crash_each_s
-                ):
+                if await self._crashes_soon(pod):
                     self._set_status(local, task_states.FAILED, "crashed")
                     return
-                await asyncio.sleep(self.behaviour.step_s)
                 continue
             must_wait = local.task.desired_state < task_states.RUNNING or not pod.may_start
             if local.state >= task_states.READY and must_wait:
-                await asyncio.sleep(0.02)
+                await _has_changed(pod, within_s=None)
                 continue
             broken = self.behaviour.broken_env in local.task.spec.container.env
             if broken or self._rng.random() < self.behaviour.fail_starting:
                 self._set_status(local, self._rng.choice((task_states.FAILED, task_states.REJECTED)), "did not start")
                 return
             await self._take_step(local)
+
+    async def _crashes_soon(self, pod: PodLink) -> bool:
+        """Lets a program run until its task or pod changes, or for a short while. Returns whether it has crashed."""
+        mean_s = self.behaviour.crash_each_s
+        lifetime_s = self._rng.expovariate(1 / mean_s) if mean_s else math.inf
+        has_changed = await _has_changed(pod, within_s=min(lifetime_s, _BEHAVIOUR_POLL_S))
+        return not has_changed and lifetime_s < _BEHAVIOUR_POLL_S
 
     async def _take_step(self, local: _Local) -> None:
         """Moves a starting task to its next state, unless it must wait for its sidecars or its ports."""

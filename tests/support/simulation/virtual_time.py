@@ -18,7 +18,8 @@ class _JumpingSelector(selectors.DefaultSelector):  # type: ignore[misc,valid-ty
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         """Polls, and advances the clock by the timeout if nothing is ready."""
-        ready = super().select(0)
+        # The loop's own descriptor only wakes it up, so most simulations need no system call.
+        ready = super().select(0) if len(self.get_map()) > 1 else []
         if not ready:
             if timeout is None:
                 raise RuntimeError("nothing is left to wait for: the simulation is stuck")
