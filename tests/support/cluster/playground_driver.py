@@ -28,6 +28,7 @@ ORCH = Path(sys.executable).with_name("orch")
 COMMAND_TIMEOUT_S = 50.0
 POLL_S = 0.02
 MAX_POLL_S = 0.1
+_MAX_COMMAND_POLL_S = 1.0
 #: Where playgrounds keep their state unless a test chooses: embedded or etcd.
 DATASTORE = os.environ.get("ORCH_TEST_DATASTORE") or "embedded"
 
@@ -56,19 +57,27 @@ class Result:
 def wait_for[T](condition: Callable[[], T | None], what: str, limit_s: float = 20.0, *, pause_s: float = POLL_S) -> T:
     """Polls until a condition is true and returns its value. Fails with the last value on timeout.
 
-    Pass a longer ``pause_s`` if the condition runs a command for many seconds, which would otherwise occupy a core.
+    Polling takes CPU time from the cluster that the test is waiting for. So the pauses grow from ``pause_s``, and they
+    grow further if the condition runs commands.
     """
     deadline = time.monotonic() + limit_s
+    commands_before_s = _cpu_time_of_commands_s()
     while True:
         value = condition()
         if value:
             return value
         if time.monotonic() > deadline:
             raise AssertionError(f"timed out after {limit_s:g} s waiting for {what}; last value: {value!r}")
-        time.sleep(pause_s)
-        # Polling takes CPU time from the cluster that the test is waiting for.
+        commands_s = _cpu_time_of_commands_s() - commands_before_s
+        time.sleep(max(pause_s, min(commands_s / 2, _MAX_COMMAND_POLL_S)))
         if pause_s < MAX_POLL_S:
             pause_s *= 1.1
+
+
+def _cpu_time_of_commands_s() -> float:
+    """Returns the CPU time of all child processes that have exited."""
+    times = os.times()
+    return times.children_user + times.children_system
 
 
 def unique_subnet(number: int) -> str:

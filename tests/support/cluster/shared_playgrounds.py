@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_playground.cleanup import cgroup_directories
 from support import leaks
 from support.cluster.playground_driver import Playground, unique_subnet
 
@@ -18,7 +19,8 @@ def running_playground(playground: Playground, *options: str) -> Iterator[None]:
     """Runs a playground for the duration of the block, then checks that it left nothing behind."""
     if os.geteuid() != 0:
         pytest.skip("a playground needs root")
-    playground.down()
+    if playground.layout.state_root.exists() or cgroup_directories(playground.layout.cgroup_root):
+        playground.down()  # An earlier run with this PID was killed.
     before = leaks.host(playground.layout)
     try:
         playground.up(*options)
