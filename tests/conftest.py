@@ -1,8 +1,9 @@
 """Settings and fixtures shared by all tests."""
 
+import gc
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,16 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     session.stash[_DESCRIPTORS] = process_state.open_descriptors()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pauses the garbage collector, which would traverse the modules and the collected tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 @pytest.fixture(autouse=True)
 def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fails a test that leaves its own process changed."""
@@ -56,10 +67,11 @@ def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Groups the tests for ``--dist loadgroup``, so that a parallel run starts each shared playground only once.
 
     All files that use the same shared playground run in one process. Every other file is a group of its own.
+    The shared playgrounds' groups take the longest, so they start first.
     """
     groups: dict[Path, str] = {}
     for fixture in ("trio", "playground"):
@@ -69,6 +81,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 groups.setdefault(item.path, fixture)
     for item in items:
         item.add_marker(pytest.mark.xdist_group(groups.get(item.path, str(item.path))))
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: item.path not in groups)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

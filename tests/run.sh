@@ -45,9 +45,10 @@ else
   tests/scripts/install-clients.sh
   use_venv
   # At the lowest priority a test may wait long for a core, hence the timeout.
-  in_background test_group simulation "${simulated[@]}" --tier default --timeout 3000 "${on_two_cores[@]}"
+  on_spare_cores test_group simulation "${simulated[@]}" --tier default --timeout 3000 "${on_two_cores[@]}"
   group "static checks" tests/scripts/lint.sh
-  unit_tests --tier fast --tier default
+  # The unit tests and the clusters both wait for half of their time.
+  in_background unit_tests --tier fast --tier default --numprocesses 1
   root_group "nodes and clusters" "${real[@]}" --tier default
   finish_background
 fi

@@ -12,7 +12,7 @@ simulated=(tests/simulation tests/fuzz)
 # The longest tests come first, so that no process is left alone with one at the end.
 real=(tests/{e2e,compatibility,integration})
 # Tests that need root mostly wait, so several processes share the cores. Each has its own network and mounts.
-isolated=(--dist loadgroup --no-loadscope-reorder --tx "3*popen//python=tests/isolated.sh python")
+root_processes=3
 on_two_cores=(--numprocesses 2 --dist worksteal)
 pytest_arguments=()
 
@@ -51,13 +51,17 @@ test_group() {
     "${@:2}" "${pytest_arguments[@]}"
 }
 
-# in_background COMMAND...: runs groups at the lowest priority. `finish_background` waits for them and prints their output.
+# in_background COMMAND...: starts groups. `finish_background` waits for them and prints their output.
 in_background() {
   set -m # gives them a process group of their own
-  { renice 19 -p "$BASHPID" >/dev/null && "$@"; } </dev/null >"$scratch/background-${#background_pids[@]}" 2>&1 &
+  "$@" </dev/null >"$scratch/background-${#background_pids[@]}" 2>&1 &
   background_pids+=($!)
   set +m
 }
+
+# on_spare_cores COMMAND...: the same at the lowest priority, for groups that do not depend on the wall clock.
+on_spare_cores() { in_background at_lowest_priority "$@"; }
+at_lowest_priority() { renice 19 -p "$BASHPID" >/dev/null && "$@"; }
 
 finish_background() {
   local i
@@ -77,7 +81,7 @@ cgroups() { find /sys/fs/cgroup -type d -path '*orch*' 2>/dev/null | sort; }
 root_group() {
   local before leaked
   before=$(cgroups || true)
-  test_group "$1" "${isolated[@]}" "${@:2}"
+  test_group "$1" --dist loadgroup --no-loadscope-reorder --tx "$root_processes*popen//python=tests/isolated.sh python" "${@:2}"
   # A playground that was already running has cgroups that come and go.
   leaked=$(comm -13 <(echo "$before") <(cgroups) | grep -v /orch-playground/ || true)
   if [ "${CI:-}" = true ] && [ -n "$leaked" ]; then

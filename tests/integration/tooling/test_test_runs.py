@@ -87,7 +87,7 @@ def test_skipped(): pass
 """
     script = """
         group lint false
-        in_background test_group one $1 --require-guarantees
+        on_spare_cores test_group one $1 --require-guarantees
         test_group two $1
         finish_background"""
     assert run_groups(tmp_path, tests, script) == (
