@@ -9,6 +9,8 @@ from support.exhaustion.fixtures import User
 
 #: How much an upload sends before it stalls for good.
 UPLOAD_BYTES: Final = 4 << 20
+#: How long an ordinary request may take.
+SERVED_S: Final = 60
 _DESTRUCTIVE: Final = re.compile("remove|delete|prune|stop$|restart", re.IGNORECASE)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_playground.processes import ProcessId, identify
+from orch_proto.objects_pb2 import Task
 from orch_rpc.caller_categories import Callers
 from support.cluster.playground_driver import Playground, on_node, wait_for
 from support.compose.loading import load
@@ -129,20 +130,33 @@ class Fixtures:
         bystander = {"image": "calm_app", "command": ["/bin/busybox", "sleep", "9999"], "stop_signal": "KILL"}
         playground.deploy("calm", json.dumps({"services": {"app": bystander}}))
 
+    @property
+    def is_container_alive(self) -> bool:
+        """Whether the container of `task` still exists. A call may end it, and so may its own memory limit."""
+        return self._process is not None and self._process.is_alive()
+
+    def resume(self) -> None:
+        """Resumes the container if a call has paused it."""
+        if any(task.status.paused for task in self.playground.running(NAME)):
+            self.playground.orch("unpause", self.task.id, ok=False)  # The status may be out of date.
+
     def restore(self) -> None:
-        """Deploys the hostile stack, or only resumes its container if that is still there."""
+        """Deploys the hostile stack, and waits until its container is ready."""
         playground = self.playground
-        if self._process is not None and self._process.is_alive():
-            if any(task.status.paused for task in playground.running(NAME)):
-                playground.orch("unpause", self.task.id)
-            return
         playground.orch("image", "load", "--input", str(self._image))
         playground.orch("deploy", "--stack", STACK, str(self._stack_file))
-        (self.task,) = playground.wait_running(NAME, 1)
+
+        def ready_tasks() -> list[Task]:
+            # The manager may not know yet that the previous task has ended.
+            return [task for task in playground.running(NAME) if _is_ready(task)]
+
+        (self.task,) = wait_for(ready_tasks, "the container to create its files", 120)
         self.service = playground.services()[NAME]
-        pid = self.task.status.container.pid
-        self._process = identify(pid)
-        wait_for(Path(f"/proc/{pid}/root/ready").exists, "the container to create its files", 120)
+        self._process = identify(self.task.status.container.pid)
+
+
+def _is_ready(task: Task) -> bool:
+    return Path(f"/proc/{task.status.container.pid}/root/ready").exists()
 
 
 def _layer(busybox: Path) -> bytes:

@@ -21,7 +21,7 @@ from orch_proto import ca_pb2, defaults
 from orch_proto.ca_pb2_grpc import CAStub
 from support.cluster.playground_driver import on_node
 from support.exhaustion import fixtures as hostile
-from support.exhaustion.calls import UPLOAD_BYTES, Call, Outcome, Request
+from support.exhaustion.calls import SERVED_S, UPLOAD_BYTES, Call, Outcome, Request
 from support.exhaustion.fixtures import NAME, NEW_NAME, STACK, Fixtures, User
 from support.exhaustion.grpc_calls import GrpcCalls
 
@@ -117,11 +117,11 @@ class DockerCalls:
             writer.transport.abort()
 
     async def fetch(self, user: User, line: str, document: Any = None) -> Any:
-        """Makes an ordinary request, and returns its JSON answer. Raises `ConnectionError` if it fails."""
+        """Makes an ordinary request, and returns its JSON answer. Raises `OSError` if it fails."""
         body = json.dumps(document).encode() if document else b""
-        async with self._sending(user, line, body, len(body)) as reader:
+        async with asyncio.timeout(SERVED_S), self._sending(user, line, body, len(body)) as reader:
             head, _, answer = (await reader.read()).partition(b"\r\n\r\n")
-        if not head.startswith(b"HTTP/1.1 20"):
+        if not head.startswith(b"HTTP/1.1 20") or not answer:
             raise ConnectionError(f"{line}: {head!r} {answer!r}")
         return json.loads(answer)
 
@@ -207,6 +207,8 @@ class WebUiCalls:
                     await asyncio.Event().wait()
                     return
                 async for message in tab:
+                    if message.type is aiohttp.WSMsgType.ERROR:  # The gateway has dropped the connection.
+                        break
                     outcome.received_bytes += len(message.data)
                     answer = json.loads(message.data)
                     if "data" not in answer:

@@ -24,7 +24,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_CONFIG
 from orch_rpc.channels import WINDOW_BYTES
 from support.cluster.playground_driver import Playground, unique_subnet
 from support.cluster.shared_playgrounds import running_playground
-from support.exhaustion.calls import Call, Outcome, Request
+from support.exhaustion.calls import SERVED_S, Call, Outcome, Request
 from support.exhaustion.fixtures import BYSTANDER, NAME, Fixtures, User, hostile_fixtures
 from support.exhaustion.gateway_calls import DockerCalls, WebUiCalls
 from support.exhaustion.grpc_calls import GrpcCalls
@@ -52,8 +52,8 @@ FLOOD_REQUESTS: Final = 64
 QUICK_S: Final = 0.25
 #: A flood lasts until no process has grown for one step, but no more than this many steps.
 FLOOD_STEPS, STEP_S = 8, 0.4
-SERVED_S: Final = 60
-ATTEMPTS: Final = 3
+#: For how long a call is repeated while it is turned away.
+DRAINED_S: Final = 30
 #: The calls that users may make, but that cannot be pointed at a fixture, each with the reason.
 UNREACHED: Final = {
     "CA/SignIn": "it needs a sign-in code",
@@ -65,6 +65,8 @@ UNREACHED: Final = {
     "POST /configs/{id}/update": "the body would have to repeat the config",
     "POST /secrets/{id}/update": "the body would have to repeat the secret",
     "POST /images/{id:.+}/tag": "the manager admits only administrators, who make the call through gRPC",
+    "POST /images/{id:.+}/push": "the manager admits only administrators, who make the call through gRPC",
+    "GET /images/get": "the manager admits only administrators, who make the call through gRPC",
     "GET /images/{id:.+}/get": "the manager admits only administrators, who make the call through gRPC",
     "web UI service-variable": "the service has no variable",
 }
@@ -121,27 +123,46 @@ async def eventually(attempt: Callable[[], Awaitable[object]]) -> None:
 class Trial:
     """Makes one call after the other, and collects what goes wrong."""
 
-    def __init__(self, fixtures: Fixtures, grpc_calls: GrpcCalls, docker_calls: DockerCalls) -> None:
+    def __init__(
+        self, fixtures: Fixtures, grpc_calls: GrpcCalls, docker_calls: DockerCalls, web_ui_calls: WebUiCalls
+    ) -> None:
         self._fixtures = fixtures
         self._grpc = grpc_calls
         self._docker = docker_calls
+        self._web_ui = web_ui_calls
         self._memory = MemoryWatch(fixtures.playground.node, BUDGETS)
         self.problems: list[str] = []
         #: The refusals of each permitted call that has not got at a fixture.
         self.unreached: dict[str, set[str]] = {}
         #: The calls of `LARGE` that have had a large answer.
         self.large: set[str] = set()
+        self._aim()
 
-    async def run(self, call: Call) -> None:
-        """Makes a call, and repeats it if it was turned away, because an earlier flood may still be draining."""
-        if call.name in LARGE:  # The flood could end the request before any answer has arrived, so this comes first.
-            await eventually(lambda: wait_for_large_answer(call))
-            self.large.add(call.name)
-        for _ in range(1 if call.name in UNREACHED else ATTEMPTS):
-            self.unreached.pop(call.name, None)
-            await self._attempt(call)
-            if call.name not in self.unreached:
-                return
+    async def run(self) -> None:
+        """Makes all calls, the destructive ones last."""
+        for call in sorted(self._calls.values(), key=lambda call: call.is_destructive):
+            await self._run(call.name)
+
+    def _aim(self) -> None:
+        """Points all calls at the current fixtures."""
+        calls = itertools.chain(self._grpc.all(), self._docker.all(), self._web_ui.all())
+        self._calls = {call.name: call for call in calls}
+
+    async def _run(self, name: str) -> None:
+        """Makes a call, and repeats it while it is turned away, because an earlier flood may still be draining."""
+        if name in LARGE:  # The flood could end the request before any answer has arrived, so this comes first.
+            await eventually(lambda: self._get_large_answer(name))
+            self.large.add(name)
+        await self._attempt(self._calls[name])
+        deadline_s = asyncio.get_running_loop().time() + DRAINED_S
+        while name in self.unreached and name not in UNREACHED and asyncio.get_running_loop().time() < deadline_s:
+            await asyncio.sleep(QUICK_S)
+            del self.unreached[name]
+            await self._attempt(self._calls[name])
+
+    async def _get_large_answer(self, name: str) -> None:
+        await self._recover()
+        await wait_for_large_answer(self._calls[name])
 
     async def _attempt(self, call: Call) -> None:
         """Makes a call in all its ways, and floods the cluster with those that may pile up."""
@@ -192,20 +213,23 @@ class Trial:
         await control.List(ListRequest(kind=OBJECT_KIND_CONFIG), timeout=SERVED_S)
         start = ExecRequest(start={"target": service, "call": {"command": ["/bin/busybox", *command]}})
         answers = [answer async for answer in control.Exec(iter([start]), timeout=SERVED_S)]
-        if not answers[-1].HasField("result"):
-            raise ConnectionError(str(answers[-1]))
+        if not answers or not answers[-1].HasField("result"):
+            raise ConnectionError(str(answers[-1:]))
 
     async def _recover(self) -> None:
         """Checks that the hostile team is served again, so that the next call starts afresh.
 
         Its command ends those of the flood: as in Docker, they outlive their clients, and would keep a core busy.
-        If the team is not served, a call may have paused or ended its container, which is then restored.
+        A call may also have paused or ended the team's container, which is then restored.
         """
+        if not self._fixtures.is_container_alive:
+            await asyncio.to_thread(self._fixtures.restore)
+            self._aim()  # The new container has another ID.
         try:
             await self._use(self._fixtures.member, NAME, "killall", "cat")
             await self._docker.fetch(self._fixtures.member, "GET /version")
         except grpc.RpcError, OSError:
-            await asyncio.to_thread(self._fixtures.restore)
+            await asyncio.to_thread(self._fixtures.resume)
             raise
 
     def _check_memory(self, call: Call, before: dict[str, int]) -> None:
@@ -221,16 +245,12 @@ class Trial:
 async def make_all_calls(fixtures: Fixtures) -> Trial:
     grpc_calls, docker_calls, web_ui_calls = GrpcCalls(fixtures), DockerCalls(fixtures), WebUiCalls(fixtures)
     async with grpc_calls.connected(), web_ui_calls.signed_in(grpc_calls):
-        trial = Trial(fixtures, grpc_calls, docker_calls)
-        for is_destructive in (False, True):
-            # The requests are built only when they are due, because a restored container has another ID.
-            for call in itertools.chain(grpc_calls.all(), docker_calls.all(), web_ui_calls.all()):
-                if call.is_destructive == is_destructive:
-                    await trial.run(call)
+        trial = Trial(fixtures, grpc_calls, docker_calls, web_ui_calls)
+        await trial.run()
     return trial
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_no_call_exhausts_a_long_lived_process(tmp_path: Path, busybox: str) -> None:
     """No process outgrows its budget or ends, except that the gateway may restart, and other users are still served."""
     playground = Playground(f"hog-{os.getpid()}", unique_subnet(5), tmp_path)
