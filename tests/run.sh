@@ -44,7 +44,7 @@ else
   deploy/prepare-host.sh --tests
   tests/scripts/install-clients.sh
   use_venv
-  # At the lowest priority a test may wait long for a core, hence the timeout.
+  # At a low priority a test may wait long for a core, hence the timeout.
   on_spare_cores test_group simulation "${simulated[@]}" --tier default --timeout 3000 "${on_two_cores[@]}"
   group "static checks" tests/scripts/lint.sh
   # The unit tests and the clusters both wait for half of their time.

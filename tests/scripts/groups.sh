@@ -51,22 +51,30 @@ test_group() {
     "${@:2}" "${pytest_arguments[@]}"
 }
 
-# in_background COMMAND...: starts groups. `finish_background` waits for them and prints their output.
+# in_background COMMAND...: starts groups in a session of their own. `finish_background` waits for them and prints their output.
 in_background() {
-  set -m # gives them a process group of their own
-  "$@" </dev/null >"$scratch/background-${#background_pids[@]}" 2>&1 &
+  local definitions
+  definitions=$(declare -p reports simulated on_two_cores pytest_arguments && declare -f)
+  # The shell would make a background command ignore SIGINT.
+  env --default-signal setsid bash -euo pipefail -c "$definitions"$'\n"$@"' bash "$@" \
+    </dev/null >"$scratch/background-${#background_pids[@]}" 2>&1 &
   background_pids+=($!)
-  set +m
 }
 
-# on_spare_cores COMMAND...: the same at the lowest priority, for groups that do not depend on the wall clock.
-on_spare_cores() { in_background at_lowest_priority "$@"; }
-at_lowest_priority() { renice 19 -p "$BASHPID" >/dev/null && "$@"; }
+# on_spare_cores COMMAND...: the same at a low priority, for groups that do not depend on the wall clock.
+on_spare_cores() { in_background at_low_priority "$@"; }
+at_low_priority() { set_niceness 10 $$ && "$@"; }
+
+# set_niceness VALUE SESSION. With autogroups (see sched(7)), the niceness of a process counts only within its session,
+# and every node of a playground has its own session.
+set_niceness() {
+  { renice "$1" -g "$2"; echo "$1" >"/proc/$2/autogroup"; } >/dev/null 2>&1 || true
+}
 
 finish_background() {
   local i
-  # On a busy machine, the lowest priority would never let them finish. This fails for those that already have.
-  renice "$(nice)" -g "${background_pids[@]}" >/dev/null 2>&1 || true
+  # On a busy machine, a low priority would hardly let them finish.
+  for i in "${background_pids[@]}"; do set_niceness "$(nice)" "$i"; done
   for i in "${!background_pids[@]}"; do
     wait "${background_pids[i]}" || group "background job" false
     cat "$scratch/background-$i"
