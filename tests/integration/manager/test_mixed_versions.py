@@ -150,7 +150,7 @@ def test_new_managers_migrate_the_schema_when_the_last_old_one_fails(
                 cluster.nodes.append(old)
                 old.process.send_signal(signal.SIGCONT)
             assert await old.wait_for_exit()
-            assert f"it has schema version {SCHEMA_VERSION}" in old.log
+            assert f"has schema version {SCHEMA_VERSION}" in old.log
             await check_working(cluster, is_schema_migrated=True)
             await upgrade(old)
             await check_working(cluster, is_schema_migrated=True)

@@ -130,7 +130,7 @@ def check_old_leader(playground: Playground, old: int) -> None:
 def check_stopped_manager(playground: Playground, old: int) -> None:
     """The new managers migrate the schema when the last old one restarts, and the status says why it stays away."""
     assert stop_leader(playground) == old
-    wait_for(lambda: f"it has schema version {SCHEMA_VERSION}" in logs(playground), "the old manager to stop", 60)
+    wait_for(lambda: f"has schema version {SCHEMA_VERSION}" in logs(playground), "the old manager to stop", 60)
     status = partial(playground.orch, "status", ok=False, node=min(MANAGERS - {old}))
     wait_for(lambda: "cannot work as a manager until it is upgraded" in status().stdout, "the status", 60)
 
