@@ -237,7 +237,8 @@ def test_a_checkout_upgrades_the_previous_release(tmp_path: Path, busybox: str) 
         assert tally.answered
         assert not tally.failures, tally
         assert host.run("pgrep -x talker") == before
-        assert versions_in_use(host) == {"keeper": OLD_VERSION} | dict.fromkeys(("supervisor", "orchd", "network"), VERSION)
+        upgraded = dict.fromkeys(("supervisor", "orchd", "network"), VERSION)
+        assert versions_in_use(host) == {"keeper": OLD_VERSION, **upgraded}
         assert_runs_without_root(host)
 
 
