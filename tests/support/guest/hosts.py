@@ -236,7 +236,7 @@ def booted(
             pytest.skip("User Mode Linux runs only on x86_64")
         subprocess.run([_HERE / "build-kernel.sh"], check=True)
     images = [base_image(each) for each in ([release] * count if isinstance(release, str) else release)]
-    with _switch(count) as namespace, contextlib.ExitStack() as cleanup:
+    with switch(count) as namespace, contextlib.ExitStack() as cleanup:
         cleanup.enter_context(_serving(namespace, lambda: _package_proxy(images[0], with_pypi=with_pypi)))
         cleanup.enter_context(_serving(namespace, _release_server))
         hosts = [Host(number, namespace, image, directory) for number, image in enumerate(images, 1)]
@@ -265,7 +265,8 @@ def _clone_prepared(template: Host, clones: list[Host], prepare: Callable[[Host]
 
 
 @contextlib.contextmanager
-def _switch(ports: int) -> Iterator[Path]:
+def switch(ports: int) -> Iterator[Path]:
+    """Yields the network namespace of a new switch with that many ports."""
     name = f"orch-hosts-{os.getpid()}"
     commands = ["link set lo up", "link add switch up type bridge", f"address add {GATEWAY}/24 dev switch"]
     for number in range(1, ports + 1):
