@@ -68,8 +68,8 @@ def read_only_reason(stored: GetStackSourceResponse) -> tuple[str, str] | None:
     if source.is_complete or not (stored.running.services or source.compose_files):
         return None
     if source.compose_files:
-        why = "it was deployed by an earlier version of orch, which did not store the values that its file used"
-        return why, "deploy its file once more with `orch deploy`, which restarts nothing if the file is unchanged"
+        why = "an earlier version of orch stored its file with old keys, or without the values that it used"
+        return why, "rename any old keys in its file, and deploy that once with `orch deploy`, which restarts nothing"
     if source.used_variables or source.stored_variables:
         why = f"its files have more than {defaults.STACK_SOURCE_BYTES // defaults.KIB} KiB, so they were not stored"
         return why, "change its file and run `orch deploy`, or split the stack"

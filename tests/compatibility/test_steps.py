@@ -26,7 +26,8 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterInfoResponse, GetStackSourceRequest, SetTeamRequest
 from orch_proto.objects_pb2 import Cluster, Login, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
-from orch_proto.specs_pb2 import ClusterSpec, NodeSpec
+from orch_proto.specs_pb2 import ClusterSpec, NodeSpec, StackSpec
+from support.manager.states import state_of
 
 DAY_MS = 24 * 3600 * 1000
 
@@ -178,7 +179,13 @@ def test_prefixes_become_teams_and_every_loss_is_named() -> None:
     with_old(cluster.spec, rules)
     network = with_old(Network(id="proxy", spec=named("proxy")), old.OldNetwork(shared_with=["shop"]))
     node = Node(id="n", spec=with_old(NodeSpec(), old.OldNodeSpec(policy={"deny": ["bind:/etc"]})))
-    state = migrated(1, network, node, Stack(id="s", annotations={"name": "shop-web"}), cluster=cluster)
+    asks = {
+        "eu": {"docker_api_team": "shop-eu"},
+        "fine": {"docker_api_team": "shop-"},
+        "all": {"docker_api": "deploy"},
+    }
+    services = [Service(id=name, spec=named(name, task={"container": each})) for name, each in sockets.items()]
+    state = migrated(1, network, node, *services, Stack(id="s", annotations={"name": "shop-web"}), cluster=cluster)
 
     teams = cluster_of(state).teams
     shop = teams["shop"]
@@ -194,6 +201,7 @@ def test_prefixes_become_teams_and_every_loss_is_named() -> None:
     }
     assert problems(state) == lasting | {
         "cluster no longer denies bind:/etc to its administrators": "sudo systemctl edit orchd",
+        "cluster no longer lets the Docker sockets of all, eu do what they did": "orch team ls",
         "cluster no longer has the quotas for shop": "orch team ls",
     }
     assert problems(state, 9 * DAY_MS) == lasting
@@ -276,11 +284,8 @@ def test_old_keys_become_what_the_corrected_file_gives(tmp_path: Path) -> None:
             if "orch.routes" in labels:
                 for label in ("orch.routes", "orch.autoscale"):
                     labels[label] = text.partition(f"{label}: ")[2].partition("\n")[0]
-    before = State()
-    for item in stack_with_old_keys(stored, text):
-        before.put(item)
     old_keys = ["allow", "calm_period", "docker_api_prefix", "login", "orch.docker_api_prefix", "passwords", "public"]
-    assert stacks_with_old_keys(before) == {"shop": old_keys}
+    assert stacks_with_old_keys(state_of(*stack_with_old_keys(stored, text))) == {"shop": old_keys}
 
     state = migrated(3, *stack_with_old_keys(stored, text))
     expected = stack_with_old_keys(corrected, text)
@@ -308,12 +313,33 @@ def test_only_the_keys_of_a_label_are_renamed(label: str, expected: str | None) 
     assert found.spec.annotations.labels == {"orch.routes": expected or label, "note": "allow=x"}
 
 
-def test_a_file_that_only_has_the_words_stays_editable() -> None:
+@pytest.mark.parametrize(
+    ("text", "keys"),
+    [
+        ("services:\n  login: {image: web}\nnetworks:\n  public:\n# calm_period: 1m\n", []),
+        ("  routes:\n  - forward_auth: a\n    public_paths: [/]\n  login:\nnetworks:\n  public:\n", []),
+        # The release has no `allow_ips`, because this service is in a profile that is not active.
+        ("  routes:\r\n  - host: a.test\r\n\r\n    allow: ['::1']\r\n", ["allow"]),
+        ("x-rules: &rules\n  login: a\nservices:\n  routes: [{<<: *rules}]\n", ["login"]),
+    ],
+)
+def test_a_file_is_listed_and_locked_only_if_the_words_are_keys(text: str, keys: list[str]) -> None:
     """Networks and services are often called public or login."""
-    text = "services:\n  login: {image: web}\nnetworks:\n  public:\n# calm_period: 1m\n"
-    state = migrated(3, *stack_with_old_keys(Stack().current.spec, text))
-    assert state.all(Stack)[0].current.source.is_complete
-    assert not stacks_with_old_keys(state)
+    routes = [{"access_rules": {"forward_auth": "a", "public_paths": ["/"]}}] if "routes" in text else []
+    items = stack_with_old_keys(StackSpec(services=[named("web", endpoint={"routes": routes})]), text)
+    assert stacks_with_old_keys(state_of(*items)) == ({"shop": keys} if keys else {})
+    assert migrated(3, *items).all(Stack)[0].current.source.is_complete == (not keys)
+
+
+def test_a_variable_that_supplies_a_label_is_renamed_with_it() -> None:
+    """A stored value wins over the shell's, so no deploy could correct it."""
+    routes = "a.test,allow=::1"
+    spec = StackSpec(services=[{"annotations": {"name": "web", "labels": {"orch.routes": routes}}}])
+    stack, *others = stack_with_old_keys(spec, "labels: [orch.routes=$ROUTES]")
+    stack.current.source.stored_variables.update(ROUTES=routes, OPTIONS="allow=all")
+    source = migrated(3, stack, *others).all(Stack)[0].current.source
+    assert source.stored_variables == {"ROUTES": "a.test,allow_ips=::1", "OPTIONS": "allow=all"}
+    assert source.is_complete
 
 
 def test_a_state_without_old_keys_is_not_rewritten() -> None:

@@ -9,8 +9,7 @@ from typing import Final
 
 from orch_manager.store.tables import State, StoreReader
 from orch_manager.upgrade.steps.shared import service_specs
-from orch_proto.objects_pb2 import Service, Stack, Task
-from orch_proto.specs_pb2 import ServiceSpec, StackSource
+from orch_proto.objects_pb2 import Service, Stack, StackRelease, Task
 
 _OLD_LABEL, _NEW_LABEL = "orch.docker_api_prefix", "orch.docker_api_team"
 #: The new name of each old key, by the setting that it belongs to.
@@ -20,10 +19,16 @@ _KEYS: Final = {
 }
 #: A word of a label's value. It ends at a comma or a space, except between double quotes.
 _WORD: Final = re.compile(r'(?:"[^"]*"|[^\s,"])+')
+#: A line that mentions routes, and the lines that YAML nests below it.
+_ROUTES: Final = re.compile(r"^( *+)[^#\n]*\broutes\b.*(?:\n\1[ -].*|\n\r?$)*", re.MULTILINE)
 
 
 def rename_keys(state: State) -> None:
     """Renames the old keys in all labels, and makes the stored files that have one read-only until the next deploy."""
+    for release in [release for stack in state.all(Stack) for release in (stack.current, *stack.history)]:
+        _rename_in_variables(release)
+        if any(_keys_in_files(release)):
+            release.source.is_complete = False
     owners: list[Service | Stack] = [*state.all(Service), *state.all(Stack)]
     for spec in [spec for item in owners for spec in service_specs(item)]:
         _rename_labels(spec.annotations.labels)
@@ -31,17 +36,13 @@ def rename_keys(state: State) -> None:
     for task in state.all(Task):
         _rename_labels(task.service_labels)
         _rename_team_label(task.spec.container.labels)
-    for stack in state.all(Stack):
-        for release in (stack.current, *stack.history):
-            if any(_keys_in_files(release.source, list(release.spec.services))):
-                release.source.is_complete = False
 
 
 def stacks_with_old_keys(reader: StoreReader) -> dict[str, list[str]]:
     """Returns the sorted old keys and labels of each stack that has any, and of each such service without a stack."""
     found: dict[str, set[str]] = {}
     for stack in reader.all(Stack):
-        found[stack.annotations.name] = set(_keys_in_files(stack.current.source, list(stack.current.spec.services)))
+        found[stack.annotations.name] = set(_keys_in_files(stack.current))
     for service in reader.all(Service):
         owner = reader.get(Stack, service.stack_id) or service.spec
         keys = found.setdefault(owner.annotations.name, set())
@@ -61,28 +62,48 @@ def _rename_team_label(labels: MutableMapping[str, str]) -> list[str]:
 def _rename_labels(labels: MutableMapping[str, str]) -> list[str]:
     """Renames the old label and the old keys in a service's labels, and returns their old names."""
     renamed = _rename_team_label(labels)
-    for setting, names in _KEYS.items():
-        label = f"orch.{setting}"
-        for word in reversed(list(_WORD.finditer(labels.get(label, "")))):
-            key, equals, _ = word[0].partition("=")
-            if equals and (old := key.strip('"')) in names:
-                text = labels[label]
-                labels[label] = text[: word.start()] + text[word.start() :].replace(old, names[old], 1)
-                renamed.append(old)
+    for setting in _KEYS:
+        if (label := f"orch.{setting}") in labels:
+            labels[label], keys = _with_new_keys(setting, labels[label])
+            renamed += keys
     return renamed
 
 
-def _keys_in_files(source: StackSource, specs: list[ServiceSpec]) -> Iterator[str]:
-    """Yields the old keys that a release's files use, without parsing them.
+def _with_new_keys(setting: str, text: str) -> tuple[str, list[str]]:
+    """Returns the one-line form of a setting with its new keys, and the old keys that it had."""
+    names, keys = _KEYS[setting], []
+    for word in reversed(list(_WORD.finditer(text))):
+        key, equals, _ = word[0].partition("=")
+        if equals and (old := key.strip('"')) in names:
+            text = text[: word.start()] + text[word.start() :].replace(old, names[old], 1)
+            keys.append(old)
+    return text, keys
 
-    Words such as ``public`` and ``login`` also name networks and services, so they count only if the release has the
-    setting that they stood for.
-    """
-    texts = [file.text for file in (*source.compose_files, *source.other_files)]
-    texts += [*source.stored_variables.values(), *source.local_variables.values()]
-    rules = [route.access_rules for spec in specs for route in spec.endpoint.routes]
-    keys = [old for old, new in _KEYS["routes"].items() if any(getattr(each, new) for each in rules)]
-    for key in (*keys, "calm_period", "docker_api_prefix", _OLD_LABEL):
-        pattern = re.compile(rf"""^[^#\n]*?(?<![\w./-]){re.escape(key)}["']?\s*[:=]""", re.MULTILINE)
-        if any(key in text and pattern.search(text) for text in texts):
-            yield key
+
+def _rename_in_variables(release: StackRelease) -> None:
+    """Renames the old keys in the variables that have supplied a label's value, or a part of it."""
+    for setting in _KEYS:
+        labels = [spec.annotations.labels.get(f"orch.{setting}", "") for spec in release.spec.services]
+        for variables in (release.source.stored_variables, release.source.local_variables):
+            for name, value in list(variables.items()):
+                if any(value in label for label in labels):
+                    variables[name], _ = _with_new_keys(setting, value)
+
+
+def _keys_in_files(release: StackRelease) -> Iterator[str]:
+    """Yields the old keys that a release's files use, without parsing them."""
+    text = "\n".join(file.text for file in (*release.source.compose_files, *release.source.other_files))
+    below_routes = "\n".join(found[0] for found in _ROUTES.finditer(text))
+    rules = [route.access_rules for spec in release.spec.services for route in spec.endpoint.routes]
+    for old, new in _KEYS["routes"].items():
+        # These words also name networks and services. Outside of routes, as in a YAML anchor, a word counts only if the
+        # release has its setting, and the new key cannot have supplied that.
+        is_unexplained = any(getattr(each, new) for each in rules) and not _has_key(text, new)
+        if _has_key(text if is_unexplained else below_routes, old):
+            yield old
+    yield from (key for key in ("calm_period", "docker_api_prefix", _OLD_LABEL) if _has_key(text, key))
+
+
+def _has_key(text: str, key: str) -> bool:
+    pattern = rf"""^[^#\n]*?(?<![\w./-]){re.escape(key)}["']?\s*[:=]"""
+    return key in text and re.search(pattern, text, re.MULTILINE) is not None

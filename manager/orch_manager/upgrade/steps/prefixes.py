@@ -14,7 +14,7 @@ from orch_manager.store.tables import State, cluster_of
 from orch_manager.upgrade.steps.old_fields_pb2 import OldClusterSpec, OldNetwork, OldNodeSpec, Quota
 from orch_manager.upgrade.steps.shared import view
 from orch_proto.objects_pb2 import Cluster, MigrationNote, Network, Node, Service
-from orch_proto.specs_pb2 import PortRange, Team
+from orch_proto.specs_pb2 import ContainerSpec, PortRange, Team
 
 #: A valid name of a team, and perhaps a separator.
 _PREFIX: Final = re.compile(r"([a-z0-9]+(?:-[a-z0-9]+)*)[-_]?")
@@ -29,11 +29,11 @@ def create_teams(state: State) -> None:
     cluster = cluster_of(state)
     old = view(OldClusterSpec, cluster.spec)
     shares = [(network, view(OldNetwork, network).shared_with) for network in state.all(Network)]
-    containers = [service.spec.task.container for service in state.all(Service)]
+    sockets = {each.spec.annotations.name: _socket(each.spec.task.container) for each in state.all(Service)}
     # Of two prefixes that overlap, only one can be a team: that from the earlier source, or else the wider one.
     sources = (
         {user.team for user in cluster.users},
-        {each.docker_api_team or each.labels.get("orch.docker_api_prefix", "") for each in containers},
+        {prefix for _, prefix in sockets.values()},
         {quota.prefix for quota in old.quotas},
         {grant.prefix for grant in old.domain_grants},
         {prefix for _, prefixes in shares for prefix in prefixes},
@@ -54,6 +54,22 @@ def create_teams(state: State) -> None:
     for team in teams.values():
         cluster.teams[team.name].CopyFrom(team)
     cluster.migration_notes.extend([*_team_notes(cluster, teams), *_rule_notes(state, old, teams)])
+    if names := sorted(name for name, (role, prefix) in sockets.items() if _loses_access(role, prefix, teams)):
+        cluster.migration_notes.add(
+            summary=f"no longer lets the Docker sockets of {', '.join(names)} do what they did",
+            cause="they have no prefix that has become a team: name a team in x-orch.docker_api_team, and deploy again",
+            command="orch team ls",
+        )
+
+
+def _socket(container: ContainerSpec) -> tuple[str, str]:
+    """Returns the role and the prefix that a container asks for its Docker socket. Either may be empty."""
+    role = container.docker_api or container.labels.get("orch.docker_api", "")
+    return role, container.docker_api_team or container.labels.get("orch.docker_api_prefix", "")
+
+
+def _loses_access(role: str, prefix: str, teams: dict[str, Team]) -> bool:
+    return prefix not in teams if prefix else role == "deploy"
 
 
 def _covers(prefix: str, name: str) -> bool:
@@ -102,7 +118,7 @@ def _team_notes(cluster: Cluster, teams: dict[str, Team]) -> Iterator[MigrationN
             command=f"orch team update {team.name} --adopt",
         )
     for user in cluster.users:
-        if user.team in teams or not (user.team or user.role == "deploy"):
+        if not _loses_access(user.role, user.team, teams):
             continue
         yield MigrationNote(
             user=user.name,
