@@ -179,7 +179,7 @@ def test_prefixes_become_teams_and_every_loss_is_named() -> None:
     with_old(cluster.spec, rules)
     network = with_old(Network(id="proxy", spec=named("proxy")), old.OldNetwork(shared_with=["shop"]))
     node = Node(id="n", spec=with_old(NodeSpec(), old.OldNodeSpec(policy={"deny": ["bind:/etc"]})))
-    asks = {
+    sockets = {
         "eu": {"docker_api_team": "shop-eu"},
         "fine": {"docker_api_team": "shop-"},
         "all": {"docker_api": "deploy"},

@@ -26,11 +26,6 @@ for flag in advertise listen metrics manager-metrics; do refuse "--$flag-address
 for name in --allow ORCHD_ALLOW; do refuse $name 'remove it, because orch team update TEAM --allow has replaced it'; done
 refuse /opt/orch/venv 'write /opt/orch/current'
 
-# A container shim outlives upgrades, and restarts its processes with the path that it was started with.
-shims=$(grep -lszx '/opt/orch/venv/bin/pytho[n]' /proc/[0-9]*/cmdline | cut -d/ -f3 | xargs)
-[ -z "$shims" ] || say "the processes $shims were started by orch 0.2.0, and need the link /opt/orch/venv," \
-  'which orch no longer has: reboot this host'
-
 # These settings may be the only record of where the state directory is.
 [ ! -d /var/lib/orch/orchd.service.d ] || say "an earlier uninstallation has kept orchd's settings in" \
   '/var/lib/orch/orchd.service.d: move that directory to /etc/systemd/system/'

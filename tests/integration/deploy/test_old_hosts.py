@@ -110,12 +110,21 @@ def test_the_flags_of_a_daemon_outside_systemd_are_checked_too(host: Path) -> No
         assert f"(process {pid}) has --listen-address" in refusal(host)
 
 
-def test_a_shim_that_needs_the_old_link_asks_for_a_reboot(host: Path) -> None:
-    """Without the link, it could never start the supervisor again."""
-    with process(f"{host}/opt/orch/venv/bin/python", "-EP", "-m", "orch_runtime.keeper") as pid:
-        message = refusal(host)
-    assert f"processes {pid} " in message
-    assert "reboot" in message
+def test_the_old_link_stays_while_a_shim_uses_it(host: Path) -> None:
+    """Without the link, the shim could never start the supervisor again, and a reboot would stop the containers."""
+    with process(f"{host}/opt/orch/venv/bin/python", "-EP", "-m", "orch_runtime.keeper"):
+        assert run(host, "orch-activate").returncode == 0
+    assert (host / "opt/orch/venv/share/version").read_text() == "new"
+    assert run(host, "orch-activate").returncode == 0
+    assert not (host / "opt/orch/venv").is_symlink()
+
+
+def test_an_installation_without_an_uninstaller_is_refused(host: Path) -> None:
+    """Commit 75712514 had none. Its daemon would keep running beside the new one."""
+    write(host, "opt/orch/share/docs/README.md", "")
+    result = run(host, "preinst", "install")
+    assert result.returncode == 1
+    assert "offline upgrade" in result.stderr
 
 
 def test_a_custom_state_directory_is_never_dropped(host: Path) -> None:
