@@ -33,7 +33,7 @@ def test_one_command_upgrades_a_locked_cluster(tmp_path: Path, busybox: str, man
             stack.enter_context(running_playground(playground))
             build_test_image(playground, Path(busybox))
             playground.deploy("app", STACK)
-            playground.orch("cluster", "lock")
+            playground.orch("cluster", "update", "--autolock")
         before = task_processes(playground.running())
         with held_connections(playground):
             result = hosts.upgrade("--force") if managers == 2 else hosts.upgrade()
