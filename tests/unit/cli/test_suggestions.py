@@ -159,8 +159,7 @@ _QUOTED = re.compile(
 )
 #: Advice about an earlier release quotes the commands of that release.
 _OLD_RELEASE = {
-    ("manager/orch_manager/upgrade/checks.py", "cluster backup"),
-    ("manager/orch_manager/upgrade/rollouts.py", "service promote"),
+    ("manager/orch_manager/upgrade/steps/rollouts.py", "service promote"),
 }
 
 
