@@ -3,6 +3,7 @@
 import io
 import json
 import lzma
+import os
 import subprocess
 import sys
 import zipfile
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from compatibility.fixtures import PREVIOUS, RELEASES, Release
+from compatibility.fixtures import PREVIOUS, RELEASES, Release, backup_of
 from orch_cli.hosts.manager_state import ARCHIVE_SCRIPT
 from orch_manager.state.autolock import format_key
 from orch_proto.etcd_pb2 import KeyValue, RangeResponse
@@ -19,10 +20,10 @@ from orch_proto.etcd_pb2 import KeyValue, RangeResponse
 pytestmark = pytest.mark.slow
 
 
-def dry_run(archive: bytes, unlock_key: str, prelude: str = "") -> subprocess.CompletedProcess[bytes]:
+def dry_run(archive: bytes, unlock_key: str, prelude: str = "", index: int = 0) -> subprocess.CompletedProcess[bytes]:
     program = f"{prelude}\nimport runpy; runpy.run_module('orch_manager.upgrade.dry_run', run_name='__main__')"
     data = f"{unlock_key}\n".encode() + archive
-    return subprocess.run([sys.executable, "-c", program], input=data, capture_output=True, check=False)
+    return subprocess.run([sys.executable, "-c", program, str(index)], input=data, capture_output=True, check=False)
 
 
 def archive_of(directory: Path) -> bytes:
@@ -55,6 +56,22 @@ def test_a_directory_that_the_manager_would_refuse_fails(tmp_path: Path) -> None
     data[200] ^= 1
     segment.write_bytes(data)
     assert segment.name in reason(dry_run(archive_of(directory), key))
+
+
+def test_a_log_that_has_lost_its_end_fails(tmp_path: Path) -> None:
+    """It looks like a torn write, so the restart would drop writes that the running manager still has."""
+    directory = PREVIOUS.unpack("node-1", tmp_path) / "state/manager"
+    key, index = PREVIOUS.recorded["unlock_key"], backup_of(PREVIOUS).header.index
+    assert dry_run(archive_of(directory), key, index=index).returncode == 0
+    os.truncate(max(directory.glob("log/[0-9]*")), 54_000)
+    assert "orch backup save" in reason(dry_run(archive_of(directory), key, index=index))
+
+
+def test_a_migration_that_exceeds_one_transaction_fails(tmp_path: Path) -> None:
+    """The leader could not write it."""
+    archive = archive_of(RELEASES[0].unpack("node-1", tmp_path) / "state/manager")
+    prelude = "from orch_manager.store import batches; batches.TRANSACTION_BYTES = 1000"
+    assert "in one transaction" in reason(dry_run(archive, RELEASES[0].recorded["unlock_key"], prelude))
 
 
 def test_a_missing_key_in_etcd_fails(tmp_path: Path) -> None:

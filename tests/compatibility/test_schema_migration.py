@@ -12,6 +12,7 @@ from compatibility.migration_results import assert_recorded_changes
 from orch_consensus.errors import StateUnsupported
 from orch_manager.events.derivation import EventDeriver
 from orch_manager.restore import restore
+from orch_manager.store import batches
 from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import KINDS
 from orch_manager.store.tables import State, cluster_of
@@ -132,6 +133,12 @@ def test_a_backup_is_migrated_before_the_restore_edits_it(monkeypatch: pytest.Mo
     assert restored.cluster.schema_version == versions.SCHEMA_VERSION
     assert restored.cluster.recovery_mode_since_unix_ms
     assert f"{len(PREVIOUS.expected['objects']['Service'])} labels" in {item.id for item in restored.objects}
+
+
+def test_a_backup_is_restored_however_large_its_migration_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limit of a transaction protects the log, which a restore does not use."""
+    monkeypatch.setattr(batches, "TRANSACTION_BYTES", 1000)
+    assert restore(backup_of(RELEASES[0]), RELEASES[0].expected["unix_ms"]).cluster.schema_version > 1
 
 
 def test_a_later_schema_is_refused_in_the_log_and_in_a_snapshot(

@@ -194,7 +194,10 @@ class _Upgrade:
         refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
         await check_settings(shell)
         if is_manager(node):
-            self._old_keys |= await check_manager_state(shell, await self._cluster.cluster.unlock_key())
+            info = await self._cluster.cluster.info()
+            # Only the manager that answers tells how far it is. Any other can get missing entries from the leader.
+            index = info.raft_index if info.node_id == node.id else 0
+            self._old_keys |= await check_manager_state(shell, await self._cluster.cluster.unlock_key(), index)
         await self._packages.prepare(facts)
         self._hosts[node.id] = shell, facts
         warn(*(f"{name}: {finding}" for finding in facts.findings))

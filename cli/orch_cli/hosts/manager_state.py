@@ -51,8 +51,10 @@ _COPY: Final = (
 _RETRIES: Final = 2
 
 
-async def check_manager_state(shell: RootShell, unlock_key: str) -> dict[str, list[str]]:
+async def check_manager_state(shell: RootShell, unlock_key: str, applied_index: int) -> dict[str, list[str]]:
     """Opens a copy of a running manager's state with this version's code, and runs the schema migration on it.
+
+    `applied_index` is a log index that the copy must reach, or 0.
 
     Returns:
         The old keys and labels of each stack that has any.
@@ -63,13 +65,13 @@ async def check_manager_state(shell: RootShell, unlock_key: str) -> dict[str, li
     # The manager keeps writing, so a copy can be inconsistent, or a file can vanish. A real fault occurs every time.
     for _ in range(_RETRIES):
         with suppress(CliError):
-            return await _check_copy(shell, unlock_key)
-    return await _check_copy(shell, unlock_key)
+            return await _check_copy(shell, unlock_key, applied_index)
+    return await _check_copy(shell, unlock_key, applied_index)
 
 
-async def _check_copy(shell: RootShell, unlock_key: str) -> dict[str, list[str]]:
+async def _check_copy(shell: RootShell, unlock_key: str, applied_index: int) -> dict[str, list[str]]:
     archive = await shell.download(_COPY, "read the manager's state", defaults.BACKUP_BYTES)
-    command = (*PYTHON_MODULE, "orch_manager.upgrade.dry_run")
+    command = (*PYTHON_MODULE, "orch_manager.upgrade.dry_run", str(applied_index))
     process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE)
     output, errors = await process.communicate(f"{unlock_key}\n".encode() + archive)
     if process.returncode:

@@ -2,8 +2,8 @@
 
 `orch node upgrade` runs it for each manager before it installs anything. Standard input has a line with the cluster's
 unlock key, which may be empty, and then a ZIP archive of the manager's state directory. If the state is in etcd, the
-archive also has the file `etcd`, a `RangeResponse` with the cluster's keys. The script prints the result of
-`stacks_with_old_keys` as JSON.
+archive also has the file `etcd`, a `RangeResponse` with the cluster's keys. The argument is a log index that the
+manager is known to have applied, or 0. The script prints the result of `stacks_with_old_keys` as JSON.
 """
 
 import asyncio
@@ -25,9 +25,12 @@ from orch_etcd.client import EtcdClient
 from orch_etcd.keyspace import Keyspace
 from orch_etcd.shared_state import SharedState
 from orch_manager.state.autolock import parse_key
+from orch_manager.store.batches import finish_transaction
+from orch_manager.store.changes import encode_entry
 from orch_manager.store.store import Store
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.upgrade.checks import load_schema
-from orch_manager.upgrade.schema_migration import read_migrated
+from orch_manager.upgrade.schema_migration import migrate_schema
 from orch_manager.upgrade.steps.old_keys import stacks_with_old_keys
 from orch_proto import defaults
 from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
@@ -98,7 +101,7 @@ class _CopiedEtcd(EtcdClient):
         return RangeResponse(kvs=self._items[first:last][: limit or None])
 
 
-def _replay_log(store: Store, files: _CopiedFiles, unlock_key: bytes | None) -> None:
+def _replay_log(store: Store, files: _CopiedFiles, unlock_key: bytes | None, applied_index: int) -> None:
     """Loads the embedded datastore's snapshot and its whole log, whose last entries are about to be committed."""
     _, recovered = open_storage(
         _DIRECTORY, files=files, options=RaftOptions(), observer=Observer(), unlock_key=unlock_key
@@ -109,6 +112,11 @@ def _replay_log(store: Store, files: _CopiedFiles, unlock_key: bytes | None) -> 
     applier.add(entry for entry in recovered.log.entries if entry.index > recovered.snapshot.index)
     while applier.apply_some():
         pass
+    if applier.index < applied_index:
+        sys.exit(
+            f"its log ends at entry {applier.index}, but the running manager has reached {applied_index}, "
+            "so run `orch backup save` before that manager restarts, and check its disk"
+        )
 
 
 async def _replay_etcd(store: Store, files: _CopiedFiles, unlock_key: bytes | None) -> None:
@@ -134,11 +142,15 @@ async def _main() -> None:
     if _DIRECTORY / "etcd" in files.contents:
         await _replay_etcd(store, files, unlock_key)
     else:
-        _replay_log(store, files, unlock_key)
-    snapshot = io.BytesIO()
-    store.snapshot()(snapshot)
-    read_migrated(snapshot.getvalue(), now_unix_ms())
-    json.dump(stacks_with_old_keys(store), sys.stdout)
+        _replay_log(store, files, unlock_key, int(sys.argv[1]))
+    transaction = Transaction(PendingState(store), now_unix_ms())
+    migrate_schema(transaction)
+    entry = encode_entry([finish_transaction(transaction, reason="upgrade", author="")])
+    old_keys = stacks_with_old_keys(store)
+    (refusal,) = store.apply(store.index + 1, 0, entry) or (None,)
+    if refusal is not None:
+        raise refusal
+    json.dump(old_keys, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ import io
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from orch_manager.store.batches import finish_transaction
+from orch_manager.store.access_rules import settle_access_rules
 from orch_manager.store.changes import apply_transaction
 from orch_manager.store.errors import TransactionError
 from orch_manager.store.schema import KINDS, copy_of
@@ -70,6 +70,8 @@ def migrate_schema(transaction: Transaction) -> None:
 def read_migrated(snapshot: bytes, now_unix_ms: int) -> State:
     """Loads a backup's snapshot into memory, runs the schema migration on it, and returns the resulting state.
 
+    Unlike in the log, the migration may have any size.
+
     Raises:
         StateUnsupported: the state is from a later release.
         StoreError: the snapshot is damaged, or the store would reject the schema migration.
@@ -80,7 +82,7 @@ def read_migrated(snapshot: bytes, now_unix_ms: int) -> State:
         state.put(item)
     transaction = Transaction(PendingState(state), now_unix_ms)
     migrate_schema(transaction)
-    finish_transaction(transaction, reason="upgrade", author="")
+    settle_access_rules(transaction)
     outcome = apply_transaction(state, transaction.changes, header.applied_index, load_schema)
     if isinstance(outcome, TransactionError):
         raise outcome

@@ -17,6 +17,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from orch_consensus.datastore import Member, Role, Suffrage
 from orch_consensus.errors import MembershipError, ProposalError
 from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.store.errors import TransactionTooLarge
 from orch_manager.store.store import Store
 from orch_manager.upgrade.schema_migration import migrate_schema
 from orch_manager.upgrade.versions import has_old_form, schema_service_name
@@ -119,11 +120,18 @@ class Takeover:
         overdue_at_s = loop.time() + _TRANSFER_LIMIT_S
         while self._is_leader_in(term):
             if not has_old_form(self._store):
+                _log.info("upgrade.schema_migrated")
                 return True
             try:
                 await self._attempt(term, is_transfer_overdue=loop.time() > overdue_at_s)
             except (MembershipError, ProposalError) as error:
                 _log.warning("upgrade.retrying", reason=error)
+            except TransactionTooLarge:
+                self._leader.postpone(
+                    "the state is too large to be migrated in place",
+                    "run `orch backup save`, and restore that backup with `orch cluster restore` of this version",
+                )
+                await asyncio.sleep(_RETRY_AFTER_FAILURE_S)
             except Exception as error:  # This manager must keep voting and serving backups, whatever a step raises.
                 _log.exception("upgrade.schema_migration_failed", error)
                 self._leader.postpone(
@@ -156,7 +164,6 @@ class Takeover:
                 _log.info("upgrade.leadership_returned")
         elif action is Action.MIGRATE_SCHEMA:
             await self._store.update(migrate_schema, reason="upgrade", in_thread=True, starts_batch=True)
-            _log.info("upgrade.schema_migrated")
 
     async def _ask(self, member: Member) -> Voter:
         """Asks a manager's gRPC health service whether that manager has been upgraded.

@@ -84,9 +84,8 @@ async def check_working(cluster: ManagerCluster, *, is_schema_migrated: bool) ->
 def check_dry_run(node: ManagerNode) -> None:
     """A running old manager's state can be copied with its own Python, and this version migrates the copy."""
     archive = subprocess.check_output([node.python, "-I", "-c", ARCHIVE_SCRIPT], cwd=node.directory / "state")
-    assert (
-        subprocess.check_output([sys.executable, "-m", "orch_manager.upgrade.dry_run"], input=b"\n" + archive) == b"{}"
-    )
+    command = [sys.executable, "-m", "orch_manager.upgrade.dry_run", "0"]
+    assert subprocess.check_output(command, input=b"\n" + archive) == b"{}"
 
 
 @pytest.mark.parametrize("count", [1, 2, pytest.param(5, marks=pytest.mark.long)])

@@ -14,6 +14,7 @@ from orch_agent.daemon import certificate_renewal
 from orch_consensus.datastore import Observer
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.server.startup import StartupOptions, prepare_state
+from orch_manager.store import batches
 from orch_manager.store.schema import unwrap
 from orch_manager.store.snapshot import read_snapshot
 from orch_manager.store.store import Store
@@ -79,6 +80,23 @@ def test_only_local_methods_are_served_on_the_old_form() -> None:
     """A misspelt name would make the gate refuse a method that an upgrade needs."""
     local = {method.name for method in METHODS.values() if method.served_by is ServedBy.HERE}
     assert local >= gate.SERVED_ON_OLD_FORM
+
+
+def test_a_state_that_is_too_large_gets_the_advice_to_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restore migrates in memory, where no limit applies."""
+    steps = [lambda state: state.put(Config(id="large", spec={"data": bytes(200_000)}))]
+    monkeypatch.setattr(schema_migration, "STEPS", {SCHEMA_VERSION - 1: steps})
+    monkeypatch.setattr(batches, "TRANSACTION_BYTES", 100_000)
+
+    async def scenario() -> None:
+        async with upgraded_manager(tmp_path) as (_, _, client):
+
+            async def is_advised() -> bool:
+                return "orch cluster restore" in (await client.cluster.info()).no_leader_advice
+
+            await until(is_advised, "the advice")
+
+    asyncio.run(scenario())
 
 
 def test_a_failed_schema_migration_changes_nothing_and_is_retried(
