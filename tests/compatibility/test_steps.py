@@ -61,6 +61,7 @@ def recorded(name: str) -> State:
 def problems(state: Transaction, now_unix_ms: int = DAY_MS) -> dict[str, str]:
     """Returns the command for each of the migration's problems in `orch status`."""
     info = ClusterInfoResponse(migration_notes=open_notes(cluster_of(state), now_unix_ms))
+    assert all(each.advice for each in migration_problems(info))
     return {f"{each.name} {each.summary}": each.command for each in migration_problems(info)}
 
 

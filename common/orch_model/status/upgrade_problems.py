@@ -11,9 +11,13 @@ from orch_proto.control_pb2 import ClusterInfoResponse
 def migration_problems(info: ClusterInfoResponse) -> Iterator[ClusterProblem]:
     """Yields a problem for each thing that a schema migration has left for the administrators to do."""
     for note in info.migration_notes:
-        name = "cluster"
-        if note.team or note.user:
-            name = f"team {note.team}" if note.team else f"user {note.user}"
+        if note.team:
+            name = f"team {note.team}"
+            advice = "Add --allow or --domain for what its stacks use, and --except for a stack that it must not get."
+        elif note.user:
+            name, advice = f"user {note.user}", "Give the user a team or another role, or run `orch user rm`."
+        else:
+            name, advice = "cluster", "This warning ends a week after the upgrade."
         yield ClusterProblem(
             f"migration/{name} {note.summary}",
             Severity.WARNING,
@@ -21,7 +25,8 @@ def migration_problems(info: ClusterInfoResponse) -> Iterator[ClusterProblem]:
             name,
             note.summary,
             note.cause,
-            command=note.command,
+            advice,
+            note.command,
             since_unix_ms=note.created_at_unix_ms,
         )
 

@@ -62,7 +62,7 @@ async def remaining_steps(
     for stack in sorted({each.spec.annotations.labels[NAMESPACE_LABEL] for each in services if is_stopped(each)}):
         steps.append(f"Stack {stack} had stopped services at the backup. To start them: orch stack start {stack}")
     for problem in migration_problems(info):
-        steps.append(f"The {problem.name} {problem.summary}: {problem.cause}. Run: {problem.command}")
+        steps.append(f"The {problem.name} {problem.summary}: {problem.cause}. {problem.advice} Run: {problem.command}")
     if await client.cluster.users():
         steps.append("Users who were removed after the backup are valid again. Check them: orch user ls")
         if has_lost_hosts:
