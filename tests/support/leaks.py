@@ -22,6 +22,7 @@ WHOLE_HOST = os.environ.get("CI") == "true"
 POLL_S = 0.05
 #: Longer than a network check takes on a working network, even on a busy machine.
 _CHECK_S = 10.0
+_IN_A_PLAYGROUND = re.compile(r"/(run|var/lib)/orch-[^/]+/node-")
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,8 @@ def host(layout: Layout) -> Footprint:
     marks = (f"orch-{layout.name}", layout.host_link, layout.table)
 
     def own(name: str) -> bool:
-        return WHOLE_HOST or any(mark in name for mark in marks)
+        # A shared playground may be running too. Its mounts come and go, and are checked when it ends.
+        return any(mark in name for mark in marks) or (WHOLE_HOST and not _IN_A_PLAYGROUND.match(name))
 
     return Footprint(
         mounts=Counter(point for point in _mount_points() if own(point) and point != str(NAMESPACES)),
