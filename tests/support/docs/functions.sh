@@ -25,6 +25,12 @@ separate_hosts() {
     host_wrapper=(unshare --mount bash "$REPOSITORY/tests/support/docs/host.sh")
 }
 
+# throwaway DIRECTORY: covers a directory of the machine with an empty one. The checkout stays, even if it is below it.
+throwaway() {
+  mkdir -p /run/checkout && mount --rbind "$REPOSITORY" /run/checkout && mount -t tmpfs tmpfs "$1" || return
+  [ -e "$REPOSITORY" ] || { mkdir -p "$REPOSITORY" && mount --rbind /run/checkout "$REPOSITORY"; }
+}
+
 # Stands in for `scp -r DIRECTORY HOST:`. The nodes share their home directory.
 copy_to_host() { cp -r "$2" ~; }
 
