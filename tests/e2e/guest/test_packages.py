@@ -213,7 +213,7 @@ def test_a_checkout_upgrades_the_previous_release(tmp_path: Path, busybox: str) 
         host.write(SETTINGS, "[Service]\nExecStart=\nExecStart=/opt/orch/current/bin/orchd --metrics-address=\n")
         host.run("orch/deploy/install.sh && orch cluster init", timeout_s=1800)
         deploy(host, Path(busybox))
-        before = host.run("pgrep -x talker")
+        before = host.run("pgrep --exact --oldest talker")
 
         step("install the checkout")
         host.check_out()
@@ -236,7 +236,7 @@ def test_a_checkout_upgrades_the_previous_release(tmp_path: Path, busybox: str) 
         tally = requests.tally()
         assert tally.answered
         assert not tally.failures, tally
-        assert host.run("pgrep -x talker") == before
+        assert host.run("pgrep --exact --oldest talker") == before
         upgraded = dict.fromkeys(("supervisor", "orchd", "network"), VERSION)
         assert versions_in_use(host) == {"keeper": OLD_VERSION, **upgraded}
         assert_runs_without_root(host)
@@ -268,6 +268,6 @@ def test_the_offline_upgrade_of_the_guide(tmp_path: Path, busybox: str, version:
         host.run(f"sed -i 's/-address/-addr/; s/venv/current/' {SETTINGS} && orch-activate")
         read = "orch exec site_web cat /data/last"
         wait_for(lambda: host.run(read, check=False) == "stopped\n", "the stack returns with its volume", LIMIT_S)
-        assert "Deploy" in host.run("orch events --audit --no-follow --since 2h")
+        assert "deploy stack site: done" in host.run("orch events --audit --no-follow --since 2h")
         assert versions_in_use(host) == dict.fromkeys(("keeper", "supervisor", "orchd", "network"), VERSION)
         host.run("systemctl is-enabled orchd")
