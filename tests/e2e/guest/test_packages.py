@@ -213,7 +213,7 @@ def test_a_checkout_upgrades_the_previous_release(tmp_path: Path, busybox: str) 
         host.write(SETTINGS, "[Service]\nExecStart=\nExecStart=/opt/orch/current/bin/orchd --metrics-address=\n")
         host.run("orch/deploy/install.sh && orch cluster init", timeout_s=1800)
         deploy(host, Path(busybox))
-        before = host.run("pgrep --exact --oldest talker")
+        before = set(host.run("pgrep -x talker").split())
 
         step("install the checkout")
         host.check_out()
@@ -236,7 +236,8 @@ def test_a_checkout_upgrades_the_previous_release(tmp_path: Path, busybox: str) 
         tally = requests.tally()
         assert tally.answered
         assert not tally.failures, tally
-        assert host.run("pgrep --exact --oldest talker") == before
+        # A request may have left an additional process.
+        assert before <= set(host.run("pgrep -x talker").split())
         upgraded = dict.fromkeys(("supervisor", "orchd", "network"), VERSION)
         assert versions_in_use(host) == {"keeper": OLD_VERSION, **upgraded}
         assert_runs_without_root(host)
